@@ -142,6 +142,14 @@ impl LocalIdentity {
         self.0.trust.revocations.load().find(id, name)
     }
 
+    pub(super) fn has_lapse_notice(&self, id: &SpiffeId, name: &str) -> bool {
+        self.0
+            .trust
+            .revocations
+            .load()
+            .contains(&RevocationId::lapse_notice(id, name))
+    }
+
     pub(crate) fn set_refused(&self, is_refused: bool) {
         self.0.is_refused.store(is_refused, Ordering::Relaxed);
     }

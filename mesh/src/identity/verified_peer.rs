@@ -1,11 +1,16 @@
 //! Checks the peer of an open connection again. Every connection does so for every revocation, so signatures are
 //! verified only when trust anchors have changed.
 
+use std::time::Duration;
+
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use super::{CertVerifyError, LocalIdentity, PeerSide, leaf_dns_name, validate_leaf_cert};
+use super::{CertVerifyError, LocalIdentity, PeerSide, leaf_dns_name, leaf_expiry, validate_leaf_cert};
 use crate::{model::Timestamp, runtime::clock};
+
+/// A lapse notice is sent by the clock of a registry, which may be this far ahead.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30);
 
 /// A certificate chain that a handshake has accepted.
 #[derive(Debug)]
@@ -42,18 +47,25 @@ impl VerifiedPeer {
         self.chain.first()
     }
 
-    /// Fails if the peer is revoked or has lost its trust anchors.
+    /// Fails if the peer is revoked, has lost its trust anchors, or has missed a renewal that needs a token.
     pub fn recheck(&mut self) -> Result<(), CertVerifyError> {
         let generation = self.identity.anchors_generation();
         if generation > self.generation {
             self.identity.reverify_peer(&self.chain, self.side, self.since)?;
             self.generation = generation;
-            return Ok(());
         }
+
         let leaf = self.leaf().ok_or(CertVerifyError::NoCertificate)?;
-        let found = self
-            .identity
-            .find_revocation(&validate_leaf_cert(leaf)?, leaf_dns_name(leaf).as_deref());
-        found.map_or(Ok(()), |found| Err(CertVerifyError::RevokedIdentity(found)))
+        let (id, name) = (validate_leaf_cert(leaf)?, leaf_dns_name(leaf));
+        if let Some(found) = self.identity.find_revocation(&id, name.as_deref()) {
+            return Err(CertVerifyError::RevokedIdentity(found));
+        }
+
+        // Expiry alone proves nothing, because a peer shows its renewed certificate only on new connections.
+        let has_lapsed = name.is_some_and(|name| self.identity.has_lapse_notice(&id, &name));
+        if has_lapsed && leaf_expiry(leaf) <= Some(clock::wall().plus(CLOCK_SKEW_MAX)) {
+            return Err(CertVerifyError::Expired(id));
+        }
+        Ok(())
     }
 }

@@ -47,12 +47,15 @@ impl ApplicationCertificateApi {
                 needs: "a certificate with a workload ID",
             });
         };
-        remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
+        let remaining = remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
         let start = request.extensions().get::<CertificateStart>().map(|start| start.0);
         super::oidc::check_application_certificate(&state, id, start.unwrap_or_default())?;
         let (csr, lifetime) = (&request.get_ref().csr, self.0.config.certificates.lifetime);
         let mut subject = CertificateSubject::new(id, Some(name));
         subject.unit = Some(APPLICATION_UNIT);
+        // Where renewal needs a token, the application's access must not outlast its proxy's.
+        let needs_token = super::oidc::check_self_renewal(&self.0, id, start.unwrap_or_default()).is_err();
+        let lifetime = if needs_token { lifetime.min(remaining) } else { lifetime };
         let reply = sign_csr(&state, csr, subject, lifetime, now)?;
         info!(%id, workload = name, not_after = reply.not_after_ms, "application certificate issued");
         Ok(reply)

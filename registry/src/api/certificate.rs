@@ -109,6 +109,7 @@ impl CertificateApi {
         let subject = CertificateSubject::new(&id, name.as_deref());
         let reply = sign_csr(&context.replica.state(), &request.csr, subject, lifetime, now)?;
         info!(%id, ?name, not_after = reply.not_after_ms, "certificate issued");
+        oidc::record_renewal(context, &id, name.as_deref(), Timestamp(reply.not_after_ms)).await?;
         if let Some(grant) = oidc_grant {
             let (binding, subject) = (grant.name, grant.claims.text(&["sub"]));
             info!(target: "audit", %id, name = name.as_deref(), binding, subject, from, "joined with a platform's token");

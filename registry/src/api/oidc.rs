@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh::{
-    identity::{SpiffeId, system},
+    identity::{RevocationId, SpiffeId, system},
     model::{Timestamp, WorkloadId},
     runtime::clock,
 };
@@ -17,12 +17,19 @@ use crate::{
         oidc::{OidcCaller, OidcError, OidcGrant, verify_token},
     },
     node::context::{ApiResult, NodeContext},
-    store::catalog::{CatalogState, TokenGrant, WorkloadAccount},
+    store::{
+        catalog::{
+            CatalogState, REMOVALS_LEVEL, RevocationChange, TokenGrant, WorkloadAccount, cutoff::CredentialCutoff,
+        },
+        raft::propose::ProposeError,
+    },
 };
 
 /// Long enough for the next fetch, and shorter than a proxy's timeout.
 const KEY_WAIT: Duration = Duration::from_secs(4);
 const KEY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A certificate is valid from this long before it is issued.
+const BACKDATING_MS: i64 = 60_000;
 
 /// Verifies a token. If its key is unknown, requests a fetch and waits for it.
 pub(super) async fn authenticate(context: &NodeContext, token: &str, caller: OidcCaller<'_>) -> ApiResult<OidcGrant> {
@@ -75,6 +82,38 @@ pub(super) fn check_self_renewal(context: &NodeContext, id: &SpiffeId, not_befor
     match account.is_some_and(|it| context.replica.state().renewal_needs_token(&it, not_before)) {
         true => Err(OidcError::TokenRequired),
         false => Ok(()),
+    }
+}
+
+/// Records when a new certificate expires if only a token can replace it, so that its holder's connections end with it.
+pub(super) async fn record_renewal(
+    context: &NodeContext,
+    id: &SpiffeId,
+    name: Option<&str>,
+    not_after: Timestamp,
+) -> ApiResult<()> {
+    let state = context.replica.state();
+    let Some(name) = name.filter(|_| state.level() >= REMOVALS_LEVEL) else {
+        return Ok(());
+    };
+
+    let notice = RevocationId::lapse_notice(id, name);
+    let not_before = Timestamp(context.now().0 - BACKDATING_MS);
+    let due_at = check_self_renewal(context, id, not_before)
+        .is_err()
+        .then_some(not_after);
+    if due_at == state.cutoff(CredentialCutoff::LapseDue(&notice)) && state.revocation(&notice).is_none() {
+        return Ok(());
+    }
+
+    match context
+        .replica
+        .propose(RevocationChange::RecordRenewal { notice, due_at }.into())
+        .await
+    {
+        // Renewals continue on a full disk. The notice then comes too early, and spares the new certificate.
+        Ok(_) | Err(ProposeError::DiskFull { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 

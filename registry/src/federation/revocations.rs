@@ -57,7 +57,7 @@ pub(super) fn list_lost(state: &CatalogState, region: &RegionId) -> Vec<String> 
         return Vec::new();
     };
     let known = state.imported_revocations(region).into_iter();
-    let lost = known.filter(|(_, from)| *from != held.incarnation);
+    let lost = known.filter(|(id, from)| *from != held.incarnation && !id.is_lapse_notice());
     lost.take(LOST_MAX).map(|(id, _)| id.to_string()).collect()
 }
 

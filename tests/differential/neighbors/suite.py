@@ -22,6 +22,7 @@ GROUPS: Groups[Mesh] = {
         "collector": providers.check_collector,
         "key-set": providers.check_key_set,
         "reused-name": tenants.check_reused_name,
+        "retired-home": tenants.check_retired_home,
         "open-catalog": partial(tenants.check_http_catalog, is_open=True),
         "closed-catalog": partial(tenants.check_http_catalog, is_open=False),
         "cookie": requests.check_sticky_cookie,

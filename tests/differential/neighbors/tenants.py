@@ -4,9 +4,9 @@ import json
 import re
 from functools import partial
 
-from differential.checks import expect, expect_refusal, list_findings
+from differential.checks import call, eventually, expect, expect_refusal, list_findings
 from differential.edge.objects import build_object
-from differential.mesh import Mesh, fetch_page
+from differential.mesh import Mesh, Service, fetch_page
 from differential.neighbors.workloads import SECURITY
 
 
@@ -33,6 +33,44 @@ def check_reused_name(mesh: Mesh) -> None:
         expect_refusal(partial(allow_all, old), "created again")
     mesh.cli("eu", "tenants", "set", "acme", "--namespaces", "shop,cart")
     allow_all(new)
+
+
+def check_retired_home(mesh: Mesh) -> None:
+    """Follows docs/guides/retire-a-region.md."""
+
+    def list_homes(region: str) -> list[str]:
+        return [row["tenant"]["region"] for row in mesh.query(region, "tenants")["tenants"]]
+
+    def is_limited() -> bool:
+        return {call(client, "http://pay.shop/healthz")[0] for _ in range(10)} == {200, 429}
+
+    eu, us, _ = (mesh.start_region(name) for name in ("eu", "us", "ap"))
+    for pair in [("eu", "us"), ("eu", "ap"), ("us", "ap")]:
+        mesh.peer(*pair)
+    mesh.cli("us", "tenants", "set", "acme", "--namespaces", "blog", "--requests-per-second", "1")
+    mesh.start_proxy("eu", "pay", "shop", services=[Service("pay", 80, eu.registry.admin)])
+    client = mesh.start_proxy("eu", "web", "blog")
+    mesh.cli("eu", "export", "pay.shop", "--to", "us")
+    mesh.cli("eu", "peer", "same-mesh", "us")
+    spare_token = mesh.cli("eu", "peer", "token", "--for", "us").strip()
+    eventually("the quota applies", is_limited)
+    eventually("homes in ap", partial(list_homes, "ap"), ["us"])
+
+    mesh.cli("eu", "peer", "remove", "us")
+    mesh.cli("us", "peer", "remove", "eu")
+    eventually("the quota still applies", is_limited)
+    expect_refusal(lambda: mesh.cli("us", "peer", "join", spare_token), "token")
+    mesh.kill(us.registry)
+    expect("leftovers", len(list_findings(mesh, "peer-leftover")), 3)
+
+    # `ap` rejects the new home's tenant until it too has removed `us`.
+    mesh.cli("eu", "apply", "-f", "-", stdin=mesh.cli("eu", "get", "tenant", "acme", "-o", "yaml"))
+    mesh.cli("eu", "unexport", "pay.shop", "--from", "us")
+    mesh.cli("eu", "peer", "same-mesh", "us", "--off")
+    eventually("leftovers", lambda: list_findings(mesh, "peer-leftover"), [])
+    mesh.cli("ap", "peer", "remove", "us")
+    eventually("homes in ap", partial(list_homes, "ap"), ["eu"])
+    eventually("the quota applies in its new home", is_limited)
 
 
 def check_http_catalog(mesh: Mesh, is_open: bool) -> None:

@@ -3,7 +3,9 @@
 import argparse
 import json
 import re
+import socket
 import time
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
@@ -19,7 +21,7 @@ from differential.checks import (
     list_findings,
     run_checks,
 )
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, fetch_page, require_tools
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, Service, allocate_port, fetch_page, require_tools
 from differential.oidc.site import Site, build_object, find_library
 
 
@@ -106,12 +108,81 @@ def check_refusals(site: Site) -> None:
     expect_refusal(lambda: site.cli("eu", "lint", "-f", "-", stdin=json.dumps(everyone)), "every user")
 
 
+def is_relayed(client: socket.socket, server: socket.socket) -> bool:
+    with suppress(ConnectionError):
+        client.sendall(b".")
+        return server.recv(1) == b"."
+    return False
+
+
 def check_renewal(site: Site) -> None:
-    site.start(bind_machines(renewWithToken=True), registry_toml='certificates.lifetime = "60s"')
-    machine = site.boot("vm")
-    wait_for_log(machine, "certificate renewed")
-    site.cli("eu", "delete", "oidcbinding", "pay")
-    wait_for_log(machine, "has no OidcBinding")
+    """Two machines of one account hold connections. One loses its binding, and the other outlasts its certificate."""
+    other = bind_machines(renewWithToken=True)
+    other["metadata"]["name"] = other["spec"]["claims"][0]["value"] = "other"
+    site.start(bind_machines(renewWithToken=True), other, registry_toml='certificates.lifetime = "60s"')
+
+    with ExitStack() as stack:
+        database = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        database.settimeout(SETUP_TIMEOUT_SECONDS)
+        site.start_proxy("eu", "db", "shop", services=[Service("db", 5432, database.getsockname()[1], "tcp")])
+
+        def connect(name: str, project: str) -> tuple[Process, socket.socket, socket.socket]:
+            port, admin = allocate_port(), allocate_port()
+            upstream = f'--set=upstream=[{{listen="127.0.0.1:{port}", service="db.shop", port=5432}}]'
+            machine = site.boot(name, upstream, f"--set=admin.pages=127.0.0.1:{admin}", project=project)
+            machine.wait_for_page(admin)
+            client = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+            server = stack.enter_context(database.accept()[0])
+            server.settimeout(SETUP_TIMEOUT_SECONDS)
+            assert is_relayed(client, server)
+            return machine, client, server
+
+        renewing, *kept = connect("kept", "other")
+        refused, *ended = connect("ended", "shop-prod")
+        site.cli("eu", "delete", "oidcbinding", "pay")
+        wait_for_log(renewing, "certificate renewed")
+        wait_for_log(refused, "has no value that an OidcBinding accepts")
+        eventually("the connection without a binding works", lambda: is_relayed(*ended), False)
+        assert is_relayed(*kept)
+        expect("revocations", site.query("eu", "revoke", "list")["revocations"], [])
+
+
+def check_reused_tenant(site: Site) -> None:
+    binding = bind_group("shop", role="operate", tenant="acme")
+    site.start(binding, build_object("Tenant", "acme", namespaces=["shop"]))
+    site.change_provider(groups={"bob": ["shop"]})
+    eventually("findings", lambda: list_findings(site, "oidc-issuer"), [])
+    expect_login(site, "bob", 0, "tenant/acme")
+
+    site.cli("eu", "tenants", "remove", "acme")
+    site.cli("eu", "tenants", "set", "acme", "--namespaces", "bank")
+    expect_login(site, "bob", 4, "has no OidcBinding")
+    assert "OidcBinding shop admits nobody" in str(list_findings(site, "oidc-issuer"))
+
+    site.apply("eu", [binding])
+    expect_login(site, "bob", 0, "tenant/acme")
+
+
+def check_limits(site: Site) -> None:
+    site.start()
+    stored = site.query("eu", "get")
+    bind = partial(build_object, "OidcBinding", "large", issuer="cloud", role="read")
+    issuer = partial(build_object, "OidcIssuer", "large", url=f"{site.url}/large")
+    for limit, objects in [
+        ("oidc-field-size", [bind(claims=[{"claim": "sub", "value": "a" * 2_000_000}])]),
+        ("oidc-claims", [bind(claims=[{"claim": f"c{n}", "value": "a"} for n in range(10_000)])]),
+        ("oidc-field-size", [issuer(clientId="cli", scopes=["a"] * 10_000)]),
+        ("oidc-keys-size", [issuer(caCertificates=site.ca.read_text() * 1_000)]),
+        ("oidc-issuers", [build_object("OidcIssuer", f"i{n}", url=f"{site.url}/{n}") for n in range(256)]),
+    ]:
+        expect_refusal(partial(site.apply, "eu", objects), limit)
+    expect("objects", site.query("eu", "get"), stored)
+
+    header = "--header=x:" + "a" * 100_000
+    expect_refusal(lambda: site.cli("eu", "why", "pay.shop", header, header), "admin-arguments-size")
+    roots = site.directory / "roots.pem"
+    roots.write_text(site.ca.read_text() * 2_000)
+    expect_refusal(lambda: site.cli("eu", "ca", "import", f"--chain={roots}", f"--root={roots}"), "certificates-size")
 
 
 def check_token_file(site: Site) -> None:
@@ -162,6 +233,8 @@ GROUPS: Groups[Site] = {
         "renewal": check_renewal,
         "keys": check_keys,
         "login": check_login,
+        "tenant": check_reused_tenant,
+        "limits": check_limits,
         "refusals": check_refusals,
         "file": check_token_file,
         "fleet": check_fleet,

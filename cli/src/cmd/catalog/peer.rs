@@ -60,7 +60,8 @@ pub(crate) async fn run(context: &CommandContext, command: PeerCommand) -> CliRe
             context.print_output(&rpc!(client.list_peers(read)).await?, render_peer_list)
         }
         PeerCommand::Remove { region } => {
-            let text = format!("{region} is no longer a peer; run `isthmus peer remove` there too");
+            let mut text = format!("{region} is no longer a peer; run `isthmus peer remove` there too");
+            text += "\n`isthmus doctor` lists the tenants, exports and settings that still name it";
             context.print_output(&rpc!(client.remove_peer(RemovePeerRequest { region })).await?, |_| text)
         }
         PeerCommand::Repair { region } => {

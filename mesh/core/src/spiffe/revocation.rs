@@ -4,9 +4,14 @@
 use std::{fmt, sync::Arc};
 
 use imbl::OrdSet;
+use sha2::{Digest, Sha256};
 
 use super::{SpiffeId, TrustDomain, system};
 use crate::names::{IdError, Namespace, ServiceAccount, WorkloadId, serde_str::string_id};
+
+const LAPSE_PREFIX: &str = "lapsed-";
+/// Too many to find a name with the notice of another workload.
+const LAPSE_HASH_BYTES: usize = 16;
 
 /// What a revocation names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,6 +92,27 @@ impl RevocationId {
         by_name.into_iter().chain(by_account).flatten()
     }
 
+    /// The notice that a workload's last certificate expired. It ends open connections and bans nothing. It has the form of
+    /// an unused workload ID, so that earlier releases pass it on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lapse_notice(id: &SpiffeId, name: &str) -> Self {
+        let digest = Sha256::digest(format!("{id} {name}"));
+        let hash: String = digest
+            .iter()
+            .take(LAPSE_HASH_BYTES)
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        Self(format!("{}/workload/{LAPSE_PREFIX}{hash}", id.trust_domain()).into())
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lapse_notice(&self) -> bool {
+        let hash = self.name().strip_prefix(LAPSE_PREFIX).unwrap_or_default();
+        hash.len() == 2 * LAPSE_HASH_BYTES && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -134,6 +160,12 @@ impl RevocationSet {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn contains(&self, id: &RevocationId) -> bool {
+        self.0.contains(id)
     }
 
     /// The revocation that covers a certificate with this SPIFFE ID and DNS name.

@@ -89,7 +89,13 @@ fn describe_changed_resource(command: &CatalogCommand, state: &CatalogState) -> 
         CatalogCommand::RemoveTrustDomain(name) => describe_trust_domain(state, name),
         CatalogCommand::SetOidcIssuer { name, .. } => describe_spec("OidcIssuer", name, state.oidc_issuer_spec(name)),
         CatalogCommand::SetOidcBinding { name, .. } => {
-            describe_spec("OidcBinding", name, state.oidc_binding_spec(name))
+            let (resource, spec) = describe_spec("OidcBinding", name, state.oidc_binding_spec(name));
+            let note = if state.is_binding_suspended(name) {
+                " (suspended)"
+            } else {
+                ""
+            };
+            (resource, spec.map(|spec| spec + note))
         }
         CatalogCommand::RemovePeer(id) => (format!("peer {id}"), state.peer(id).map(|_| "joined".to_owned())),
         CatalogCommand::RepairPeer(region) => {
@@ -160,8 +166,9 @@ fn describe_export(state: &CatalogState, service: &ServiceName) -> (String, Opti
 fn describe_tenant(state: &CatalogState, id: &TenantId) -> (String, Option<String>) {
     let tenant = state.tenant(id).map(|tenant| {
         let (quota, namespaces) = (&tenant.quota, to_strings(&tenant.namespaces).join(", "));
+        let note = state.tenant_home(id).map_or(" (no home region)", |_| "");
         format!(
-            "namespaces {namespaces}; {} requests/s, burst {}, {} services, {} endpoints",
+            "namespaces {namespaces}; {} requests/s, burst {}, {} services, {} endpoints{note}",
             quota.requests_per_second, quota.burst, quota.services, quota.endpoints
         )
     });

@@ -5,6 +5,7 @@ mod disk;
 mod dns;
 mod findings;
 mod reach;
+mod removed_peers;
 
 use std::{sync::Arc, time::Duration};
 

@@ -13,7 +13,9 @@ use crate::{
     error::{RegistryApiError, check_parsed_field},
     federation::part_names,
     node::context::ApiResult,
-    store::catalog::{CatalogCommand, CatalogState, DivergenceSubject, PeerImportState},
+    store::catalog::{
+        CatalogCommand, CatalogState, CommandRejection, DivergenceSubject, PeerImportState, REMOVALS_LEVEL,
+    },
 };
 
 impl AdminHandler {
@@ -38,6 +40,21 @@ impl AdminHandler {
 
     pub(crate) async fn remove_peer(&self, request: pb::RemovePeerRequest) -> ApiResult<pb::Committed> {
         let region: RegionId = check_parsed_field("region", request.region.parse())?;
+
+        // At an earlier level, its tenants and their quotas would be removed with it.
+        let state = self.latest_state().await?;
+        if state.level() < REMOVALS_LEVEL
+            && state.peer(&region).is_some()
+            && let Some(tenant) = state.tenants().find(|it| it.region == region)
+        {
+            let fix = "finish the upgrade of this region's registry nodes first";
+            let text = format!(
+                "tenant {} would lose its quota with its home {region}; {fix}",
+                tenant.id
+            );
+            return Err(CommandRejection::Conflict(text).into());
+        }
+
         self.commit(CatalogCommand::RemovePeer(region)).await
     }
 

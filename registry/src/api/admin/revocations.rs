@@ -40,6 +40,12 @@ impl AdminHandler {
                 format!("must be one line of at most {REASON_BYTES_MAX} bytes"),
             ));
         }
+        if id.is_lapse_notice() {
+            return Err(invalid_field(
+                "name",
+                "has a form that the registry reserves; revoke its account instead",
+            ));
+        }
         let needs = if is_shared_admin(&id) {
             SHARED_ADMIN_LEVEL
         } else {

@@ -183,7 +183,9 @@ fn list_verified_leases(state: &CatalogState) -> impl Iterator<Item = LeaseWithN
     workloads.chain(gateways)
 }
 
-/// Whether an expired failover drill or join token is still stored.
+/// Whether an expired failover drill or join token is still stored, or a lapse notice has just become due.
 fn sweep_is_due(state: &CatalogState, now: Timestamp) -> bool {
-    state.drills().any(|drill| !drill.order.is_active(now)) || state.tokens().any(|token| token.expires_at <= now)
+    state.drills().any(|drill| !drill.order.is_active(now))
+        || state.tokens().any(|token| token.expires_at <= now)
+        || state.due_lapses(now).any(|(_, at)| now.since(*at) < SWEEP_INTERVAL)
 }

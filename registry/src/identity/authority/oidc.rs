@@ -108,7 +108,10 @@ fn select_binding(
     caller: OidcCaller<'_>,
 ) -> Result<(String, Arc<OidcBinding>), OidcError> {
     let candidates = || {
-        let of_issuer = state.oidc_bindings().iter().filter(|(_, it)| it.issuer == issuer);
+        let of_issuer = state
+            .oidc_bindings()
+            .iter()
+            .filter(|(name, it)| it.issuer == issuer && !state.is_binding_suspended(name));
         of_issuer.filter(|(name, it)| match caller {
             OidcCaller::Machine { .. } => it.role.is_none(),
             OidcCaller::Person { binding, .. } => it.role.is_some() && (binding.is_empty() || binding == *name),

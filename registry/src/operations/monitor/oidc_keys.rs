@@ -112,6 +112,13 @@ pub(crate) fn list_oidc_findings(state: &CatalogState) -> Vec<NodeFinding> {
         if !state.oidc_issuers().contains_key(&binding.issuer) {
             let seen = format!("OidcBinding {name} names the unknown OidcIssuer {:?}", binding.issuer);
             findings.push(finding(false, seen, "apply the issuer, or delete the binding"));
+        } else if state.is_binding_suspended(name) {
+            let seen = format!("OidcBinding {name} admits nobody, because its tenant or issuer was removed");
+            findings.push(finding(
+                false,
+                seen,
+                "delete the binding, or apply it again if it is still right",
+            ));
         }
     }
     findings

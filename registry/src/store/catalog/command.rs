@@ -238,6 +238,11 @@ pub enum RevocationChange {
         digest: TokenDigest,
         by: RevocationId,
     },
+    /// Withdraws a workload's lapse notice, and sets when it is due. `None` if its new certificate can renew itself.
+    RecordRenewal {
+        notice: RevocationId,
+        due_at: Option<Timestamp>,
+    },
 }
 
 impl RotateStep {

@@ -1,12 +1,14 @@
-//! Times that separate dead credentials from live ones under the same name. They never expire, so a clock that jumps
-//! cannot remove one. Deterministic, no I/O.
+//! Times that separate dead credentials from live ones under the same name. Those that refuse a credential never
+//! expire, so a clock that jumps cannot remove one. Deterministic, no I/O.
 
 use mesh::{
-    identity::RevocationId,
-    model::{TenantId, Timestamp},
+    identity::{RevocationId, jwt::hash_to_base64url},
+    model::{RegionId, TenantId, Timestamp},
 };
 
 use super::{CatalogState, WorkloadAccount};
+
+const LAPSE_PREFIX: &str = "lapse/";
 
 /// An event whose time the catalog keeps.
 #[derive(Clone, Copy, Debug)]
@@ -17,6 +19,15 @@ pub(crate) enum CredentialCutoff<'a> {
     TenantCreated(&'a TenantId),
     /// A binding with `renewWithToken` was changed or removed.
     TokenBindingEnded(&'a WorkloadAccount),
+    /// The tenant of the binding with this name was removed, and the binding has not been applied since.
+    BindingLostTenant(&'a str),
+    /// Likewise for its issuer.
+    BindingLostIssuer(&'a str),
+    /// The issuer with this URL was removed.
+    IssuerRemoved(&'a str),
+    PeerRemoved(&'a RegionId),
+    /// A workload's newest certificate expires. It counts only in this incarnation, because a restore loses renewals.
+    LapseDue(&'a RevocationId),
 }
 
 impl CatalogState {
@@ -27,10 +38,29 @@ impl CatalogState {
             CredentialCutoff::RevocationUndone(id) => format!("undone/{id}"),
             CredentialCutoff::TenantCreated(id) => format!("tenant/{id}"),
             CredentialCutoff::TokenBindingEnded(account) => format!("oidc/{account}"),
+            CredentialCutoff::BindingLostTenant(name) => format!("lost-tenant/{name}"),
+            CredentialCutoff::BindingLostIssuer(name) => format!("lost-issuer/{name}"),
+            CredentialCutoff::IssuerRemoved(url) => format!("issuer/{}", hash_to_base64url(url.as_bytes())),
+            CredentialCutoff::PeerRemoved(region) => format!("peer/{region}"),
+            CredentialCutoff::LapseDue(notice) => format!("{LAPSE_PREFIX}{} {notice}", self.incarnation().0),
         }
     }
 
     pub(crate) fn cutoff(&self, cutoff: CredentialCutoff<'_>) -> Option<Timestamp> {
         self.cutoffs.get(&self.cutoff_key(cutoff)).copied()
+    }
+
+    /// The keys and times of [`CredentialCutoff::LapseDue`] up to `now`, of all incarnations.
+    pub(crate) fn due_lapses(&self, now: Timestamp) -> impl Iterator<Item = (&String, &Timestamp)> {
+        let from_first = self.cutoffs.range(LAPSE_PREFIX.to_owned()..);
+        from_first
+            .take_while(|(key, _)| key.starts_with(LAPSE_PREFIX))
+            .filter(move |(_, at)| **at <= now)
+    }
+
+    /// The notice in such a key, unless it is from another incarnation.
+    pub(super) fn parse_lapse_key(&self, key: &str) -> Option<RevocationId> {
+        let notice: RevocationId = key.split_once(' ')?.1.parse().ok()?;
+        (self.cutoff_key(CredentialCutoff::LapseDue(&notice)) == key).then_some(notice)
     }
 }

@@ -3,7 +3,7 @@
 
 use mesh::model::Timestamp;
 
-use super::{CatalogCommand, CatalogState, RotateStep};
+use super::{CatalogCommand, CatalogState, RevocationChange, RotateStep};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
@@ -52,6 +52,8 @@ pub(crate) const CUTOFF_LEVEL: u32 = 12;
 pub(super) const SERVICE_STATES_LEVEL: u32 = 12;
 /// OpenID Connect issuers and bindings.
 const OIDC_LEVEL: u32 = 12;
+/// Lapse notices, suspended OidcBindings, and tenants that outlast their home region.
+pub(crate) const REMOVALS_LEVEL: u32 = 13;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.
@@ -111,7 +113,10 @@ impl CatalogCommand {
             Self::AdoptWorkload(_) => ADOPTION_LEVEL,
             Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => DRILL_RUNS_LEVEL,
             Self::ChangeDirectEndpoints(_) => DIRECT_ENDPOINTS_LEVEL,
-            Self::ChangeRevocations(_) => REVOCATION_LEVEL,
+            Self::ChangeRevocations(change) => match **change {
+                RevocationChange::RecordRenewal { .. } => REMOVALS_LEVEL,
+                _ => REVOCATION_LEVEL,
+            },
             Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => SPIFFE_LEVEL,
             Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
         }

@@ -33,6 +33,12 @@ impl CatalogState {
         Some(RecordSpec::OidcBinding(name.to_owned(), binding.into()))
     }
 
+    /// Whether a binding admits nobody, because the name of its removed tenant or issuer may now stand for another.
+    pub(crate) fn is_binding_suspended(&self, name: &str) -> bool {
+        self.cutoff(CredentialCutoff::BindingLostTenant(name)).is_some()
+            || self.cutoff(CredentialCutoff::BindingLostIssuer(name)).is_some()
+    }
+
     /// Whether a certificate cannot renew itself: its account has a binding with `renewWithToken`, or had one then.
     pub(crate) fn renewal_needs_token(&self, account: &WorkloadAccount, not_before: Timestamp) -> bool {
         self.has_token_binding(account) || self.has_lost_token_binding(account, not_before)

@@ -381,6 +381,12 @@ impl CatalogState {
         self.tenants.values()
     }
 
+    /// The region that may change a tenant. `None` also if that peer was removed, so that any region may take it over.
+    pub(crate) fn tenant_home(&self, id: &TenantId) -> Option<&RegionId> {
+        let home = &self.tenants.get(id)?.region;
+        (self.is_own_region(home) || self.peers.contains_key(home)).then_some(home)
+    }
+
     #[must_use]
     pub fn tenant(&self, id: &TenantId) -> Option<&Arc<Tenant>> {
         self.tenants.get(id)

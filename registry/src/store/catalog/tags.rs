@@ -66,6 +66,7 @@ tags!(RevocationChange {
     2 => Import { peer, incarnation, added, removed },
     3 => RecordOperator { id, by, expires_at },
     4 => RecordToken { digest, by },
+    12 => RecordRenewal { notice, due_at },
 });
 
 tags!(DrillPhase {

@@ -10,6 +10,7 @@ pub(crate) mod oidc;
 mod others;
 mod peers;
 mod random;
+mod removals;
 mod revocations;
 mod share;
 mod trust_domains;

@@ -65,6 +65,7 @@ pub(super) fn check_peer_trust(case: &DiagnosisContext<'_>, findings: &mut Docto
 /// Reports disconnected peers, unless another finding already explains them.
 pub(super) fn check_peer_links(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     let facts = case.authoritative_report().facts;
+    case.add_node_findings("peer-leftover", findings);
     if facts.peers.is_empty() {
         return findings.add_ok("no peers");
     }

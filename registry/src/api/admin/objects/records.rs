@@ -35,10 +35,21 @@ impl AdminHandler {
         };
         let before = held.map(|held| held.to_object().to_string());
         step.set_change(before.as_deref(), Some(&after.to_string()));
+        if matches!(&record, RecordSpec::OidcBinding(name, _) if state.is_binding_suspended(name)) {
+            "changed".clone_into(&mut step.outcome.change);
+            step.warn(
+                "spec",
+                "was suspended when its tenant or issuer was removed; applying it grants access again",
+            );
+        }
+        if matches!(&record, RecordSpec::Tenant(id, ..) if before.is_some() && state.tenant_home(id).is_none()) {
+            // This region becomes its home.
+            "changed".clone_into(&mut step.outcome.change);
+        }
         let is_changed = step.outcome.change != "unchanged";
         let command = match record {
             RecordSpec::Tenant(id, namespaces, quota) => {
-                let region = state.tenant(&id).map(|tenant| tenant.region.clone());
+                let region = state.tenant_home(&id).cloned();
                 let region = region.unwrap_or_else(|| self.context.config.region.clone());
                 if region != self.context.config.region {
                     let text = format!("tenant {id} belongs to region {region}; change it there");

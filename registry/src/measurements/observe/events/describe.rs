@@ -112,6 +112,7 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
         }
         ResourceKey::Gateway(id) => event("gateway", id),
         ResourceKey::Bundle(domain) | ResourceKey::ForeignDomain(domain) => event("trust", domain),
+        ResourceKey::Revocation(id) if id.is_lapse_notice() => None,
         ResourceKey::Revocation(id) => Some(ChangeEvent {
             by: after.revocation(id).map(|it| it.by.clone()).unwrap_or_default(),
             ..event("revocation", id)?

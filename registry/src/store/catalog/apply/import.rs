@@ -12,7 +12,7 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error};
 use crate::store::catalog::{
-    CatalogState, CommandReply, ImportSet, PeerImportState, ServiceDefinition,
+    CatalogState, CommandReply, ImportSet, PeerImportState, REMOVALS_LEVEL, ServiceDefinition,
     digest::{self, DigestCategory, RejectedImports},
     record_key::RecordKey,
     visible::endpoint_resource_key,
@@ -161,8 +161,7 @@ impl BatchTransaction<'_> {
     }
 
     fn import_tenant(&mut self, region: &RegionId, tenant: &Tenant) -> bool {
-        let owner = self.state.tenants.get(&tenant.id);
-        let is_owner = owner.is_none_or(|other| other.region == *region);
+        let is_owner = self.state.tenant_home(&tenant.id).is_none_or(|home| home == region);
         let is_good = tenant.region == *region && is_owner && self.find_namespace_conflict(tenant).is_none();
         if is_good {
             self.put_tenant(tenant.clone());
@@ -196,10 +195,13 @@ impl BatchTransaction<'_> {
         }
     }
 
-    /// Removes everything imported from a peer.
+    /// Removes everything imported from a peer but its tenants, whose quotas and operators this region depends on.
     pub(super) fn remove_imports(&mut self, region: &RegionId) {
         for key in self.state.imported_keys(region) {
-            self.remove_imported(region, &key);
+            match &key {
+                ResourceKey::Tenant(id) if self.state.level() >= REMOVALS_LEVEL => self.request_rejected_tenant(id),
+                _ => self.remove_imported(region, &key),
+            }
         }
         for (id, _) in self.state.imported_revocations(region) {
             self.remove_revocation(&id);

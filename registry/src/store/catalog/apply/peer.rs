@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use mesh::model::{ImportPolicy, RegionId, RegionStatus, Timestamp};
 
-use super::{BatchTransaction, CommandResult, conflict_error, not_found_error};
-use crate::store::catalog::{CommandReply, DivergenceSubject, PeerImportState, PeerRecord, digest::RejectedImports};
+use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error};
+use crate::store::catalog::{
+    CommandReply, DivergenceSubject, PeerImportState, PeerRecord, REMOVALS_LEVEL, TokenGrant, cutoff::CredentialCutoff,
+    digest::RejectedImports,
+};
 
 impl BatchTransaction<'_> {
     pub(super) fn put_peer(&mut self, record: &PeerRecord) -> CommandResult {
@@ -78,6 +81,16 @@ impl BatchTransaction<'_> {
         self.set_rejected_imports(region, RejectedImports::default());
         self.set_divergence(&DivergenceSubject::Peer(region.clone()), None);
         self.set_peer(region, None);
+
+        if self.state.level() >= REMOVALS_LEVEL {
+            self.set_cutoff(CredentialCutoff::PeerRemoved(region), Some(self.at));
+            // With a spare token, the region could make itself a peer again.
+            let for_region = Some(region.clone());
+            let grant = TokenGrant::Peer { for_region };
+            for digest in collect_matching_keys(&self.state.tokens, |it| it.grant == grant) {
+                self.set_token(&digest, None);
+            }
+        }
         Ok(CommandReply::Done)
     }
 

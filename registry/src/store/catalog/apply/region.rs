@@ -2,13 +2,14 @@
 
 use mesh::{
     identity::{TrustBundle, TrustDomain},
-    model::{Incarnation, NodeId, RegionId},
+    model::{Incarnation, NodeId, RegionId, TenantId},
 };
 
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::store::catalog::{
     AuthorityRecord, CUTOFF_LEVEL, CommandRejection, CommandReply, HIGHER_COUNTS_LEVEL, LARGE_RECORDS_LEVEL,
-    OBJECTS_LEVEL, RELEASE_0_1_LEVEL, REVOCATION_LEVEL, record_key::RecordKey,
+    OBJECTS_LEVEL, RELEASE_0_1_LEVEL, REMOVALS_LEVEL, REVOCATION_LEVEL, cutoff::CredentialCutoff,
+    record_key::RecordKey,
 };
 
 impl BatchTransaction<'_> {
@@ -107,8 +108,13 @@ impl BatchTransaction<'_> {
             if self.state.level() == RELEASE_0_1_LEVEL {
                 self.drop_legacy_records(level);
             }
+            let before = self.state.clone();
             self.state.level = level;
             self.record_history_start();
+            if before.level() < REMOVALS_LEVEL {
+                let has_existed = |id: &TenantId| before.cutoff(CredentialCutoff::TenantCreated(id)).is_some();
+                self.suspend_tenant_bindings(|id| has_existed(id) && before.tenant(id).is_none());
+            }
             if self.state.enforces_accounts() && !had_accounts {
                 self.grant_existing_services();
             }

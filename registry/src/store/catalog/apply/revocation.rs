@@ -1,6 +1,6 @@
 //! Commands that revoke identities and record who issued credentials. Deterministic, no I/O.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mesh::{
     identity::RevocationId,
@@ -9,8 +9,9 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error};
 use crate::store::catalog::{
-    CommandRejection, CommandReply, LeaseHolderId, RevocationChange, RevocationRecord, SHARED_ADMIN_LEVEL,
-    cutoff::CredentialCutoff, record_key::RecordKey, revocation::OperatorRecord, shared_admin::is_shared_admin,
+    CommandRejection, CommandReply, LeaseHolderId, REMOVALS_LEVEL, RevocationChange, RevocationRecord,
+    SHARED_ADMIN_LEVEL, cutoff::CredentialCutoff, record_key::RecordKey, revocation::OperatorRecord,
+    shared_admin::is_shared_admin,
 };
 
 /// Maximum revocations of one region. Every proxy of every peer holds them.
@@ -19,6 +20,10 @@ const REVOCATIONS_MAX: usize = 10_000;
 const IMPORTED_MAX: usize = 2 * REVOCATIONS_MAX;
 /// Maximum operators with unexpired credentials, few enough to revoke them all.
 const OPERATORS_MAX: usize = REVOCATIONS_MAX / 2;
+/// Maximum lapse notices of one region, within the room that peers have. Further ones wait.
+const LAPSE_NOTICES_MAX: usize = REVOCATIONS_MAX / 2;
+/// Long enough for proxies and peers that are reconnecting. Each machine that is shut down causes a notice.
+const LAPSE_NOTICE_RETENTION: Duration = Duration::from_secs(3_600);
 
 impl BatchTransaction<'_> {
     pub(super) fn change_revocations(&mut self, change: &RevocationChange) -> CommandResult {
@@ -67,6 +72,10 @@ impl BatchTransaction<'_> {
             } => self.import_revocations(peer, *incarnation, added, removed)?,
             RevocationChange::RecordOperator { id, by, expires_at } => {
                 self.record_operator(id, by.as_ref(), *expires_at)?
+            }
+            RevocationChange::RecordRenewal { notice, due_at } => {
+                self.remove_revocation(notice);
+                self.set_cutoff(CredentialCutoff::LapseDue(notice), *due_at);
             }
             RevocationChange::RecordToken { digest, by } => {
                 self.check_not_revoked(by)?;
@@ -191,6 +200,30 @@ impl BatchTransaction<'_> {
         self.state.operators.insert(id.clone(), Arc::new(record));
         self.mark_written(RecordKey::Operator(id.clone()));
         Ok(())
+    }
+
+    /// Removes old lapse notices, and publishes those that are due.
+    pub(super) fn sweep_lapse_notices(&mut self) {
+        if self.state.level() < REMOVALS_LEVEL {
+            return;
+        }
+
+        let (before, mut room) = (self.state.clone(), LAPSE_NOTICES_MAX);
+        for (id, record) in before.revocations.iter().filter(|(id, _)| id.is_lapse_notice()) {
+            if self.at.since(record.at) >= LAPSE_NOTICE_RETENTION {
+                self.remove_revocation(id);
+            } else if record.imported_from.is_none() {
+                room = room.saturating_sub(1);
+            }
+        }
+
+        for (key, _) in before.due_lapses(self.at).take(room) {
+            self.state.cutoffs.remove(key);
+            self.mark_written(RecordKey::Cutoff(key.clone()));
+            if let Some(notice) = before.parse_lapse_key(key) {
+                self.add_own_revocation(&notice, "", "");
+            }
+        }
     }
 
     pub(super) fn sweep_operators(&mut self) {

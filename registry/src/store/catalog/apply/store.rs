@@ -276,7 +276,7 @@ impl BatchTransaction<'_> {
             let earliest = self.state.cutoff(cutoff).map(|at| at.plus(Duration::from_secs(1)));
             self.set_cutoff(cutoff, earliest.max(Some(self.at)));
         }
-        self.remove_tenant(&id);
+        self.remove_tenant_record(&id);
         for namespace in &tenant.namespaces {
             self.state.owners.insert(namespace.clone(), id.clone());
         }
@@ -285,6 +285,12 @@ impl BatchTransaction<'_> {
     }
 
     pub(super) fn remove_tenant(&mut self, id: &TenantId) {
+        self.remove_tenant_record(id);
+        self.suspend_tenant_bindings(|tenant| tenant == id);
+        self.request_rejected_tenant(id);
+    }
+
+    fn remove_tenant_record(&mut self, id: &TenantId) {
         if let Some(tenant) = self.state.tenants.remove(id) {
             for namespace in &tenant.namespaces {
                 self.state.owners.remove(namespace);

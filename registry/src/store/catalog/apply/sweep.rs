@@ -41,6 +41,7 @@ impl BatchTransaction<'_> {
         }
         self.sweep_objects();
         self.sweep_operators();
+        self.sweep_lapse_notices();
         Ok(CommandReply::Done)
     }
 }

@@ -1,14 +1,14 @@
 //! Commands for tenants owned by this region. Deterministic, no I/O.
 
-use mesh::model::{Namespace, Tenant, TenantId};
+use mesh::model::{Namespace, ResourceKey, Tenant, TenantId};
 
-use super::{BatchTransaction, CommandResult, conflict_error, not_found_error, not_owner_error};
-use crate::store::catalog::CommandReply;
+use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error, not_owner_error};
+use crate::store::catalog::{CommandReply, REMOVALS_LEVEL};
 
 impl BatchTransaction<'_> {
     pub(super) fn put_local_tenant(&mut self, tenant: &Tenant) -> CommandResult {
         let (own, id) = (self.own_region()?, &tenant.id);
-        let owner = self.state.tenant(id).map_or(&tenant.region, |old| &old.region);
+        let owner = self.state.tenant_home(id).unwrap_or(&tenant.region);
         if *owner != own {
             return Err(not_owner_error(format!("tenant {id}"), owner));
         }
@@ -27,11 +27,24 @@ impl BatchTransaction<'_> {
             .tenants
             .get(id)
             .ok_or_else(|| not_found_error("tenant", id))?;
-        if tenant.region != own {
+        if self.state.tenant_home(id).is_some_and(|home| *home != own) {
             return Err(not_owner_error(format!("tenant {id}"), &tenant.region));
         }
         self.remove_tenant(id);
         Ok(CommandReply::Done)
+    }
+
+    /// Requests a snapshot from each peer whose tenant was rejected because another region had this name.
+    pub(super) fn request_rejected_tenant(&mut self, id: &TenantId) {
+        if self.state.level() < REMOVALS_LEVEL {
+            return;
+        }
+
+        let key = ResourceKey::Tenant(id.clone()).to_string();
+        for peer in collect_matching_keys(&self.state.refused, |it| it.entries.contains_key(&key)) {
+            // Fails only for a region that is not a peer.
+            let _ = self.repair_peer(&peer);
+        }
     }
 
     /// Finds a namespace of `tenant` that belongs to another tenant.

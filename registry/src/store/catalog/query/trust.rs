@@ -15,9 +15,9 @@ use crate::store::catalog::{
 };
 
 impl CatalogState {
-    /// The revocations of this region and its peers.
+    /// The revocations of this region and its peers, without lapse notices.
     pub(crate) fn revocations(&self) -> impl Iterator<Item = (&RevocationId, &Arc<RevocationRecord>)> {
-        self.revocations.iter()
+        self.revocations.iter().filter(|(id, _)| !id.is_lapse_notice())
     }
 
     pub(crate) fn revocation(&self, id: &RevocationId) -> Option<&Arc<RevocationRecord>> {
@@ -45,7 +45,7 @@ impl CatalogState {
     pub(crate) fn imported_revocations(&self, peer: &RegionId) -> Vec<(RevocationId, Incarnation)> {
         let Some(peer) = self.peer(peer) else { return Vec::new() };
         let domain = peer.record.bundle.trust_domain();
-        let theirs = self.revocations().filter(|(id, _)| id.belongs_to(domain));
+        let theirs = self.revocations.iter().filter(|(id, _)| id.belongs_to(domain));
         theirs
             .filter_map(|(id, record)| Some((id.clone(), record.imported_from?)))
             .collect()

@@ -240,6 +240,7 @@ pub(crate) fn sample_revocation_changes() -> Vec<(&'static str, RevocationChange
         Import => import_from_us("us.test/workload/a", "us.test/workload/b"),
         RecordOperator => add_operator("bob", "alice"),
         RecordToken => record_token(9, "alice"),
+        RecordRenewal => super::removals::record_renewal(Some(5_000)),
     })
 }
 

@@ -179,9 +179,10 @@ fn removing_a_peer_removes_its_imports() {
     assert_eq!(world.state.service_count(), 0);
     world.apply_command(CatalogCommand::RemovePeer(parse_region("ap")));
     assert!(!world.state.bundles.contains_key(&region_trust_domain("ap")));
-    assert_eq!(world.state.tenants().count() + world.state.overrides.len(), 0);
+    assert_eq!((world.state.tenants().count(), world.state.overrides.len()), (1, 0));
     assert_eq!(world.state.region_statuses().count(), 1);
     world.apply_command(CatalogCommand::PutPeer(build_peer_record("ap")));
+    world.apply_command(import_command("ap", build_import_set(1, true)));
     assert_eq!(world.state.tenants, clean.tenants);
     assert!(
         world
