@@ -62,6 +62,12 @@ differential SUITE *ARGS:
     cargo build --release
     isthmus=$(realpath "${CARGO_TARGET_DIR:-target}/release/isthmus") && cd tests && python3 -m differential {{SUITE}} --isthmus "$isthmus" {{ARGS}}
 
+# Puts a whole deployment through faults and procedures (see tests/differential/game_day); needs root: `just game-day --only 'pause/*'`.
+[positional-arguments]
+game-day *ARGS:
+    cargo build --release
+    isthmus=$(realpath "${CARGO_TARGET_DIR:-target}/release/isthmus") && cd tests && python3 -m differential game_day --isthmus "$isthmus" "$@"
+
 # Repeats the figures of docs/benchmarks.md; needs root and the peers that it names.
 figures:
     deploy/package/optimize

@@ -1,0 +1,1 @@
+"""Tests a whole deployment by what its clients experience. See README.md."""

@@ -1,0 +1,97 @@
+"""Waits for the deployment to recover, and compares `isthmus doctor` with what the clients got."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+
+from differential.game_day import inventory as inv
+from differential.game_day.deployment import Deployment, in_parallel
+from differential.game_day.inventory import HOSTS, find_hosts
+from differential.game_day.judge import Violation, find_failing, find_unwell
+from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError
+
+# `doctor` judges a service by its last 10 s, which proxies report every few seconds.
+DIAGNOSIS_SECONDS = 14
+
+
+class RecoveryError(Exception):
+    def __init__(self, rule: str, problems: list[str]) -> None:
+        self.violation = Violation(rule, f"after {SETUP_TIMEOUT_SECONDS:.0f} s, {'; '.join(problems[:3])}")
+        super().__init__(str(self.violation))
+
+
+def wait_until_none(site: Deployment, rule: str, find_problems: Callable[[], Iterable[str]], pause: float = 2) -> None:
+    deadline = time.monotonic() + SETUP_TIMEOUT_SECONDS
+    while True:
+        try:
+            problems = list(find_problems())
+        except SetupError as error:
+            problems = [str(error)]
+        if not problems:
+            return
+
+        site.log(f"waiting: {problems}")
+        if time.monotonic() > deadline:
+            raise RecoveryError(rule, problems)
+        time.sleep(pause)
+
+
+def ask_doctor(site: Deployment) -> list[str]:
+    """The warnings and faults of all regions. It is right to report the calls that are denied on purpose."""
+    reports = in_parallel(lambda region: site.query(region, "doctor"), inv.REGIONS)
+    return [
+        f"{region} reports {it['name']}: {it['seen']}"
+        for region, report in zip(inv.REGIONS, reports, strict=True)
+        for it in report["findings"]
+        if it["level"] in ("warning", "fault") and not it["seen"].startswith(inv.FORBIDDEN_SERVICE)
+    ]
+
+
+def check_diagnosis(site: Deployment) -> Iterator[Violation]:
+    def find_failing_probes() -> list[str]:
+        return find_failing(site.record.read_calls(), time.monotonic() - DIAGNOSIS_SECONDS)
+
+    # `doctor` cannot see the internet.
+    outside = {host.name for host in HOSTS.values() if host.region == inv.INTERNET}
+    if any(outside.intersection(part) for part in site.timeline.find_broken(time.monotonic())):
+        return
+
+    for _ in range(3):
+        if not (failing := find_failing_probes()) or ask_doctor(site):
+            return
+        time.sleep(2)
+    yield Violation("doctor-silent", f"no finding in any region while these fail: {', '.join(failing)}")
+
+
+def find_missing(site: Deployment, hosts: Iterable[str]) -> Iterator[str]:
+    """A replica that does not return is no problem for the clients, until the next event."""
+    yield from (f"{program} is not running" for program, unit in site.units.items() if not unit.is_active)
+    for host in (HOSTS[name] for name in hosts):
+        yield from (f"{program} is not ready" for program in host.processes if not site.is_ready(program))
+        for service in host.role.services[-1:]:
+            rows = [line.split() for line in site.cli(host.region, f"endpoints {service}").splitlines()]
+            if not any("ready" in row and site.machines[host.name].address in str(row) for row in rows):
+                yield f"{host.name} is not a ready endpoint of {service}"
+
+
+def find_lost_orders(site: Deployment, orders: set[str]) -> Iterator[str]:
+    for host in find_hosts(inv.PRIMARY) + find_hosts(inv.STANDBY):
+        if lost := orders.difference(site.sql(host, "SELECT id FROM orders")):
+            yield f"{host.name} lacks {len(lost)} acknowledged orders"
+
+
+def wait_for_changes(site: Deployment) -> None:
+    """Waits until a new policy is in effect, and all clients are well."""
+    wait_until_none(site, "recovery", lambda: site.forbid_new_path(inv.REGIONS))
+    since = time.monotonic()
+    wait_until_none(site, "recovery", lambda: find_unwell(site.record.read_calls(), since, time.monotonic()), pause=0.3)
+    site.timeline.settle()
+
+
+def wait_for_recovery(site: Deployment, hosts: Iterable[str]) -> None:
+    """Nobody repairs anything here."""
+    wait_until_none(site, "recovery", lambda: find_missing(site, hosts), pause=1)
+    wait_for_changes(site)
+
+    orders = {call.result["order"] for call in site.record.read_calls() if "order" in call.result}
+    wait_until_none(site, "lost", lambda: find_lost_orders(site, orders))
+    wait_until_none(site, "doctor-noisy", lambda: ask_doctor(site), pause=3)

@@ -1,0 +1,1 @@
+"""The applications and clients. They run on the machines, and know nothing about Isthmus."""
