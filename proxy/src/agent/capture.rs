@@ -35,6 +35,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// What `/ready` reports until required rules are first seen.
 const REQUIRED_RULES: &str = "capture rules (the CNI plugin has not applied them; check this node's isthmus-cni pod)";
 
+/// A marker address that only rules with protection against reused conntrack entries redirect.
+#[doc(hidden)]
+pub const CURRENT_RULES_MARKER: Ipv4Addr = Ipv4Addr::new(127, 151, 0, 0);
+
 /// Which traffic a set of capture rules redirects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaptureDirection {
@@ -160,7 +164,13 @@ impl CaptureMonitor {
         loop {
             let probed = tokio::time::timeout(PROBE_TIMEOUT, probe_capture_rules(marker)).await;
             match probed.unwrap_or(Ok(CaptureRuleEvidence::None)) {
-                Ok(evidence) => self.update(evidence),
+                Ok(evidence) => {
+                    let is_new = evidence == CaptureRuleEvidence::Marker && self.last != Some(evidence);
+                    self.update(evidence);
+                    if is_new && self.direction == CaptureDirection::Outbound {
+                        warn_if_rules_are_outdated().await;
+                    }
+                }
                 Err(error) => debug!(%error, "cannot probe the capture rules"),
             }
             let is_starting = self.expected < CaptureRuleEvidence::Marker && started.elapsed() < STARTUP;
@@ -207,6 +217,15 @@ impl CaptureMonitor {
             warn!(%error, file = %self.record.display(), "cannot record that capture rules were seen");
         }
         self.expected = evidence;
+    }
+}
+
+async fn warn_if_rules_are_outdated() {
+    let probed = tokio::time::timeout(PROBE_TIMEOUT, probe_capture_rules(CURRENT_RULES_MARKER)).await;
+    if matches!(probed, Ok(Ok(CaptureRuleEvidence::Tracking))) {
+        warn!(
+            "capture rules are from an older release: some DNS queries bypass the proxy; run `isthmus capture apply`"
+        );
     }
 }
 

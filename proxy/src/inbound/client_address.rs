@@ -44,7 +44,7 @@ pub fn client_address_rules(proxy_uid: u32) -> String {
         format!("\t\t{is_encoded} snat ip to ct original ip daddr ^ {mask}\n")
     });
     format!(
-        "\tchain client_to_pod {{\n\t\ttype nat hook output priority -101; policy accept;\n\
+        "\tchain client_to_pod {{\n\t\ttype nat hook output priority -102; policy accept;\n\
          \t\t{own} ip saddr {{ {networks} }} ip daddr 127.0.0.0/8 dnat ip to ip saddr\n\t}}\n\
          \tchain client_address {{\n\t\ttype nat hook postrouting priority 100; policy accept;\n{}\t}}\n",
         restore.concat()

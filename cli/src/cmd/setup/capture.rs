@@ -2,18 +2,22 @@
 //! works without configuration. On a host they apply only to the named users, to avoid lockouts; in a pod, to every
 //! user but the proxy's.
 
+mod conntrack;
+mod select;
+
 use std::{
     collections::BTreeSet,
     io::Write as _,
     process::{Command, Output, Stdio},
 };
 
-use proxy::agent::capture::CaptureDirection;
+use proxy::agent::capture::{CURRENT_RULES_MARKER, CaptureDirection};
 
+use self::select::{format_base_chain, format_nft_set, select_connections, select_queries};
 use crate::{
     args::{CaptureArgs, CaptureCommand},
     failure::{CliError, CliResult},
-    render::{join_items, print_stderr, print_stdout},
+    render::{print_stderr, print_stdout},
 };
 
 /// The nftables table that holds all capture rules, for IPv4 and IPv6.
@@ -24,25 +28,24 @@ const ADMIN_PORTS: [u16; 2] = [15021, 15090];
 pub(crate) fn run(command: &CaptureCommand) -> CliResult {
     match command {
         CaptureCommand::Apply(args) => {
-            let rules = build_ruleset(args)?;
-            let all_rules = rules.clone() + &build_dns_server_rules(args);
-            let client_rules = build_client_address_rules(args);
+            let (rules, optional) = (build_ruleset(args)?, list_optional_rules(args));
+            let all_rules = join_rules(&rules, &optional);
             if args.dry_run {
-                return print_stdout(&(all_rules + &client_rules));
+                return print_stdout(&all_rules);
             }
+
             if run_nft(&["-f", "-"], &all_rules).is_err() {
                 run_nft(&["-f", "-"], &rules)?;
-                print_stderr(
-                    "warning: this nft or kernel cannot record the server of a DNS query; \
-                     UDP queries go to the servers of /etc/resolv.conf, whichever server they were sent to",
-                );
+                for OptionalRules { variants, warning } in optional {
+                    if !variants
+                        .iter()
+                        .any(|it| run_nft(&["-f", "-"], &format_table(it)).is_ok())
+                    {
+                        print_stderr(&format!("warning: this nft or kernel cannot {warning}"));
+                    }
+                }
             }
-            if !client_rules.is_empty() && run_nft(&["-f", "-"], &client_rules).is_err() {
-                print_stderr(
-                    "warning: this nft or kernel cannot restore client addresses; \
-                     the application sees its own address as the address of TCP clients",
-                );
-            }
+
             let whose = match args.all_but {
                 Some(proxy) => format!("all users but {proxy}"),
                 None => args.user.join(", "),
@@ -78,12 +81,6 @@ fn build_ruleset(args: &CaptureArgs) -> CliResult<String> {
         }
     }
     let (proxy_port, dns_port) = (&args.proxy_port, &args.dns_port);
-    let others = match args.all_but {
-        // In a pod, loopback traffic is exempt, since a DNS resolver there is the application's own. On a host it is
-        // not, since resolv.conf may name a resolver on loopback.
-        Some(proxy) => format!("meta skuid {proxy} return\n\t\toifname \"lo\" return"),
-        None => format!("meta skuid != {{ {} }} return", args.user.join(", ")),
-    };
     let inbound = build_inbound_match(args)?;
     // The proxy connects to these marker addresses to check that capture is installed, so their rules also apply to the
     // proxy's user.
@@ -92,49 +89,66 @@ fn build_ruleset(args: &CaptureArgs) -> CliResult<String> {
         markers.push(CaptureDirection::Inbound.marker_address(args.inbound_port));
     }
     let markers = format_nft_set(&markers);
-    let mut text = format!(
-        "table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{\n\tchain out {{\n\t\ttype nat hook output priority -100; policy accept;\n\
-         \t\tip daddr {markers} meta l4proto tcp redirect\n\t\t{others}\n"
-    );
-    if *dns_port != 0 {
-        // Do not capture DNS queries to link-local IPv6 resolvers: the proxy cannot forward to an address that needs an
-        // interface.
-        text.push_str("\t\tip6 daddr fe80::/10 meta l4proto { tcp, udp } th dport 53 return\n");
-        text += &format!("\t\tmeta l4proto {{ tcp, udp }} th dport 53 redirect to :{dns_port}\n");
-    }
-    for range in [
-        "ip daddr { 240.240.0.0/16, 253.0.0.0/8 }",
-        "ip6 daddr { fdf0:f0f0::/112, fdf0:f0f1::/64 }",
-    ] {
-        text += &format!("\t\t{range} meta l4proto tcp redirect to :{proxy_port}\n");
-    }
-    text.push_str("\t\toifname \"lo\" return\n");
-    if !args.skip_port.is_empty() {
-        text += &format!("\t\ttcp dport {} return\n", format_nft_set(&args.skip_port));
-    }
-    text += &format!("\t\tmeta l4proto tcp redirect to :{proxy_port}\n\t}}\n");
+
+    let mut out = format!("\t\tip daddr {markers} meta l4proto tcp redirect\n");
+    out += &format!("\t\tip daddr {CURRENT_RULES_MARKER} meta l4proto tcp redirect\n");
+    out += &select_queries(args, "{ tcp, udp }", &format!("redirect to :{dns_port}"));
+    out += &select_connections(args, &format!("redirect to :{proxy_port}"));
+    // Ahead of the DNAT of Docker and kube-proxy. At their priority, whichever was loaded last would win.
+    let mut chains = format_base_chain("out", "nat hook output priority -101", &out);
     if let Some(ports) = inbound {
-        text += "\tchain in {\n\t\ttype nat hook prerouting priority -100; policy accept;\n";
-        text += &format!("\t\ttcp dport {ports} redirect to :{}\n\t}}\n", args.inbound_port);
+        let rule = format!("\t\ttcp dport {ports} redirect to :{}\n", args.inbound_port);
+        chains += &format_base_chain("in", "nat hook prerouting priority -100", &rule);
     }
-    text.push_str("}\n");
-    Ok(text)
+    Ok(format!(
+        "table {TABLE}\ndelete table {TABLE}\n{}",
+        format_table(&chains)
+    ))
 }
 
-/// Builds the script that lets the proxy find the server of a UDP query. Capture works without it.
-fn build_dns_server_rules(args: &CaptureArgs) -> String {
-    match args.dns_port {
-        0 => String::new(),
-        port => format!("table {TABLE} {{\n{}}}\n", mesh::dns::original_server_rules(port)),
-    }
+/// Rules that not every nft and kernel supports.
+struct OptionalRules {
+    /// Table bodies with the same effect, best first.
+    variants: Vec<String>,
+    /// What cannot be done without any of them.
+    warning: &'static str,
 }
 
-/// Builds the script that shows a pod's application the addresses of its TCP clients. Capture works without it.
-fn build_client_address_rules(args: &CaptureArgs) -> String {
-    match args.all_but.filter(|_| !args.inbound.is_empty()) {
-        Some(uid) => format!("table {TABLE} {{\n{}}}\n", proxy::inbound::client_address_rules(uid)),
-        None => String::new(),
+fn list_optional_rules(args: &CaptureArgs) -> Vec<OptionalRules> {
+    let mut all = vec![OptionalRules {
+        variants: vec![conntrack::build_connection_zone_rules(args)],
+        warning: "use conntrack zones for TCP; a connection that reuses the port of a failed one may bypass the proxy",
+    }];
+    if args.dns_port != 0 {
+        all.push(OptionalRules {
+            variants: vec![
+                conntrack::build_query_zone_rules(args),
+                conntrack::build_query_alias_rules(args),
+            ],
+            warning: "track captured DNS queries separately; some will bypass the proxy",
+        });
+        all.push(OptionalRules {
+            variants: vec![mesh::dns::original_server_rules(args.dns_port)],
+            warning: "record the server of a DNS query; \
+                      UDP queries go to the servers of /etc/resolv.conf, whichever server they were sent to",
+        });
     }
+    if let Some(uid) = args.all_but.filter(|_| !args.inbound.is_empty()) {
+        all.push(OptionalRules {
+            variants: vec![proxy::inbound::client_address_rules(uid)],
+            warning: "restore client addresses; the application sees its own address as the address of TCP clients",
+        });
+    }
+    all
+}
+
+fn join_rules(required: &str, optional: &[OptionalRules]) -> String {
+    let best: String = optional.iter().map(|rules| rules.variants[0].as_str()).collect();
+    required.to_owned() + &format_table(&best)
+}
+
+fn format_table(body: &str) -> String {
+    format!("table {TABLE} {{\n{body}}}\n")
 }
 
 /// The nftables match for captured inbound ports, or `None` if inbound capture is off.
@@ -158,10 +172,6 @@ fn build_inbound_match(args: &CaptureArgs) -> CliResult<Option<String>> {
     };
     let ports = args.inbound.iter().map(port).collect::<CliResult<Vec<u16>>>()?;
     Ok(Some(format_nft_set(&ports)))
-}
-
-fn format_nft_set(elements: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
-    format!("{{ {} }}", join_items(elements, ", "))
 }
 
 fn run_nft(args: &[&str], input: &str) -> CliResult {
@@ -235,7 +245,7 @@ mod tests {
         let at = |rule: &str| text.find(rule).unwrap_or_else(|| panic!("{rule} in {text}"));
         assert!(at("meta skuid 2102 return") < at("oifname \"lo\" return"));
         assert!(
-            at("oifname \"lo\" return") < at("th dport 53 redirect to :15053"),
+            at("oifname \"lo\" return") < at("\tmeta l4proto { tcp, udp } th dport 53 redirect to :15053"),
             "also for DNS"
         );
         assert!(!text.contains("!="), "{text}");
@@ -266,8 +276,7 @@ mod tests {
             ..build_capture_args("nobody")
         };
         for args in [build_capture_args("nobody"), pod, machine] {
-            let rules = build_ruleset(&args).unwrap() + &build_dns_server_rules(&args);
-            let rules = rules + &build_client_address_rules(&args);
+            let rules = join_rules(&build_ruleset(&args).unwrap(), &list_optional_rules(&args));
             assert_eq!(run(&["nft", "-f", "-"], &rules.repeat(2)), Some(true), "{rules}");
         }
     }
