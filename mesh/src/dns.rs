@@ -30,6 +30,8 @@ pub use server::{DnsServeError, RunningDnsServer, start_dns_server};
 pub use settings::DnsConfig;
 pub use source::DnsSource;
 pub use zone::QueryContext;
+#[doc(hidden)]
+pub use zone::endpoint_name::EndpointName;
 
 #[doc(hidden)]
 pub use crate::compat::dns::*;

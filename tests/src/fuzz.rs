@@ -231,7 +231,8 @@ pub fn fuzz_dns_request(data: &[u8]) {
         let Some(reply) = dns::respond_locally(load_sample_view(), build_query_context(&from), data, over_tcp) else {
             continue;
         };
-        assert!(reply.len() <= if over_tcp { 65_535 } else { 1_232 });
+        let requested = hickory_proto::op::Message::from_vec(data).map_or(512, |request| request.max_payload());
+        assert!(reply.len() <= if over_tcp { 65_535 } else { usize::from(requested) });
         assert_eq!(reply[..2], data[..2], "the id");
         assert!(reply[2] & 0x80 != 0 && data[2] & 0x80 == 0, "a response, to a request");
     }

@@ -28,7 +28,7 @@ pub use foreign_domain::ForeignTrustDomain;
 pub use label_limit::{LABELS_MAX, fit_labels};
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, ConfigObject, ObjectId};
-pub use pods::{IpFamilies, NODE_LABEL, PodAddresses};
+pub use pods::{IpFamilies, NODE_LABEL, PodAddresses, SHARED_PORT_LABEL};
 pub use policy::{RegionStatus, TrafficOverride};
 pub use revision::{Cursor, Incarnation, Revision, Timestamp};
 pub(crate) use service::{LEGACY_PORTS_MAX, PORTS_MAX};

@@ -1,9 +1,11 @@
 //! Turns a DNS request into an encoded response, or into a decision to forward it. The sockets are in `server`.
 //! Deterministic, no I/O.
 
+use std::collections::HashSet;
+
 use hickory_proto::{
     op::{Edns, Message, Metadata, OpCode, Query, ResponseCode},
-    rr::{DNSClass, Name, RecordType},
+    rr::{DNSClass, Name, Record, RecordType},
     serialize::binary::{BinDecodable, BinDecoder},
 };
 
@@ -16,9 +18,14 @@ use crate::{
     model::{ServiceName, View},
 };
 
-/// Maximum UDP response size, whatever the client advertises. Larger ones are fragmented on some paths (DNS Flag Day
-/// 2020).
-const UDP_BYTES_MAX: usize = 1232;
+/// The largest payload of a UDP datagram over IPv4.
+const UDP_BYTES_MAX: usize = 65_507;
+/// The UDP size that this server advertises. Larger messages are fragmented on some paths (DNS Flag Day 2020).
+const UDP_BYTES_ADVERTISED: u16 = 1232;
+/// The smallest record: a compressed name and an IPv4 address.
+const RECORD_BYTES_MIN: usize = 16;
+/// The TC flag, in the third byte of the header.
+const TRUNCATED_FLAG: u8 = 0x02;
 /// The UDP size that every client accepts (RFC 1035).
 const UDP_BYTES_MIN: usize = 512;
 pub(super) const HEADER_BYTES: usize = 12;
@@ -96,13 +103,17 @@ pub(super) fn handle_query(
     }
     let mut found = zone::find_records(view, context, query.name(), query.query_type());
     // The services of a namespace called `consul` keep their short names.
-    if let Some(directory) = consul
-        && found == DnsZoneLookup::Outside
-        && DnsZone::Consul.origin().zone_of(query.name())
-    {
+    let consul = consul.filter(|_| found == DnsZoneLookup::Outside && DnsZone::Consul.origin().zone_of(query.name()));
+    let find_again = |context: QueryContext<'_>| match consul {
+        Some(directory) => {
+            zone::consul::find_consul_records(directory, view, context, query.name(), query.query_type())
+        }
+        None => zone::find_records(view, context, query.name(), query.query_type()),
+    };
+    if consul.is_some() {
         // As in Consul, nothing may be cached.
         context.ttl = 0;
-        found = zone::consul::find_consul_records(directory, view, context, query.name(), query.query_type());
+        found = find_again(context);
     }
     if found == DnsZoneLookup::Outside {
         return DnsAction::Forward;
@@ -116,7 +127,18 @@ pub(super) fn handle_query(
     if let DnsZoneLookup::EndpointsNotLoaded(service) = found {
         return DnsAction::Fetch(service);
     }
+
     let outcome = fill_response(&mut response, found, view, context);
+    if let Some(bytes) = encode_answers(&mut response, size_max) {
+        return DnsAction::Send(bytes, outcome);
+    }
+
+    if let DnsZoneLookup::Records { answers, .. } = find_again(QueryContext { shuffle: 0, ..context }) {
+        keep_stable_subset(&mut response, &answers, size_max);
+    }
+    // HAProxy discards truncated addresses and does not retry over TCP. Unlike resolvers, it asks for the minimum size.
+    let needs_addresses = request.edns.is_some() && size_max == UDP_BYTES_MIN && query.query_type().is_ip_addr();
+    response.metadata.truncation = transport == DnsTransport::Udp && !needs_addresses;
     encode_response(response, size_max, outcome)
 }
 
@@ -191,7 +213,7 @@ pub(super) fn build_empty_response(request: &Message) -> Message {
     }
     if let Some(request_edns) = &request.edns {
         let mut edns = Edns::new();
-        edns.set_max_payload(UDP_BYTES_MAX as u16)
+        edns.set_max_payload(UDP_BYTES_ADVERTISED)
             .set_dnssec_ok(request_edns.flags().dnssec_ok);
         response.set_edns(edns);
     }
@@ -218,15 +240,45 @@ fn fill_response(response: &mut Message, found: DnsZoneLookup, view: &View, cont
     outcome
 }
 
-/// Encodes a response within `size_max`. If it is too large, drops the additional records, and then truncates it and
-/// sets TC.
-fn encode_response(mut response: Message, size_max: usize, outcome: DnsOutcome) -> DnsAction {
-    let fits = |bytes: &Vec<u8>| bytes.len() <= size_max;
-    let whole = response.to_vec().ok().filter(fits).or_else(|| {
+/// Encodes a whole response, if it fits.
+fn encode_within(response: &Message, size_max: usize) -> Option<Vec<u8>> {
+    if (response.answers.len() + response.additionals.len()) * RECORD_BYTES_MIN > size_max {
+        return None;
+    }
+    // The encoder itself truncates at 64 KiB.
+    let is_whole = |bytes: &Vec<u8>| response.metadata.truncation || bytes[2] & TRUNCATED_FLAG == 0;
+    response
+        .to_vec()
+        .ok()
+        .filter(|bytes| bytes.len() <= size_max && is_whole(bytes))
+}
+
+/// Encodes a response if its answers fit. Drops the additional records if they do not.
+fn encode_answers(response: &mut Message, size_max: usize) -> Option<Vec<u8>> {
+    encode_within(response, size_max).or_else(|| {
         response.additionals.clear();
-        response.to_vec().ok().filter(fits)
+        encode_within(response, size_max)
+    })
+}
+
+/// Keeps the first of the `unrotated` answers that fit. Load balancers take a missing record for a removed server, so
+/// every query must get the same ones.
+fn keep_stable_subset(response: &mut Message, unrotated: &[Record], size_max: usize) {
+    let mut rotated = std::mem::take(&mut response.answers);
+    let counts: Vec<usize> = (1..=unrotated.len().min(size_max / RECORD_BYTES_MIN)).collect();
+    let count = counts.partition_point(|count| {
+        response.answers = unrotated[..*count].to_vec();
+        encode_within(response, size_max).is_some()
     });
-    let bytes = whole.or_else(|| response.truncate().to_vec().ok());
+
+    let kept: HashSet<_> = unrotated[..count].iter().map(|record| &record.data).collect();
+    rotated.retain(|record| kept.contains(&record.data));
+    response.answers = rotated;
+}
+
+/// Encodes a response within `size_max`, if necessary without its records and with TC.
+fn encode_response(mut response: Message, size_max: usize, outcome: DnsOutcome) -> DnsAction {
+    let bytes = encode_answers(&mut response, size_max).or_else(|| response.truncate().to_vec().ok());
     bytes.map_or(DnsAction::Drop, |bytes| DnsAction::Send(bytes, outcome))
 }
 

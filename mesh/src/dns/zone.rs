@@ -3,6 +3,7 @@
 
 mod cluster_local;
 pub(super) mod consul;
+pub(super) mod endpoint_name;
 
 use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr};
 
@@ -20,9 +21,6 @@ use crate::{
     route::{FailoverPolicies, rank_peer_region},
 };
 
-/// Maximum endpoints per response. 16 addresses fit in 512 bytes, which avoids truncation for clients without EDNS. The
-/// specification allows a subset.
-const ENDPOINTS_MAX: usize = 16;
 /// TTL of the `dns-version` record, as given in the specification. The version only changes with a release.
 const VERSION_TTL_SECONDS: u32 = 28_800;
 /// The implemented version of the multicluster DNS specification.
@@ -161,15 +159,29 @@ impl DnsRecordSearch<'_> {
                     !self.endpoints_in_region(entry, &region).is_empty() || is_unloaded()
                 })
             }
-            DnsNameKind::RegionService(region, service) => {
-                let found = self.view.service(&service);
-                if found.is_some() && self.knows_region(region.as_str()) && !self.view.holds_endpoints_of(&service) {
-                    return DnsZoneLookup::EndpointsNotLoaded(service);
-                }
-                let endpoints =
-                    found.map_or_else(Vec::new, |(_, entry)| self.endpoints_in_region(entry, region.as_str()));
-                self.endpoint_address_records(DnsZone::Region, &endpoints)
+            DnsNameKind::RegionService(region, service) => self.region_records(&region, &service),
+        }
+    }
+
+    fn region_records(&self, region: &RegionId, name: &ServiceName) -> DnsZoneLookup {
+        let Some((service, entry)) = self.view.service(name) else {
+            return DnsZoneLookup::NxDomain(DnsZone::Region);
+        };
+        if self.knows_region(region.as_str()) && !self.view.holds_endpoints_of(name) {
+            return DnsZoneLookup::EndpointsNotLoaded(name.clone());
+        }
+
+        let endpoints = self.endpoints_in_region(entry, region.as_str());
+        match self.context.pods {
+            // Only the endpoints of a headless service take the service's ports at their own addresses.
+            Some(pods) if !service.headless && !endpoints.is_empty() => {
+                let addresses = service
+                    .virtual_ips
+                    .iter()
+                    .map(|ip| pods.swap_region_address(*ip, region));
+                self.address_records(DnsZone::Region, addresses)
             }
+            _ => self.endpoint_address_records(DnsZone::Region, &endpoints),
         }
     }
 
@@ -288,8 +300,7 @@ impl DnsRecordSearch<'_> {
         self.select_endpoints(in_region.filter(|it| able(it.state)))
     }
 
-    /// Sorts endpoints by state and locality and keeps at most `ENDPOINTS_MAX`. Runs before filtering by address
-    /// family, so A and AAAA responses share one subset.
+    /// Sorts endpoints by state and locality, and rotates equal ones.
     fn select_endpoints<'e>(&self, endpoints: impl Iterator<Item = &'e Endpoint>) -> Vec<&'e Endpoint> {
         let mut endpoints: Vec<_> = endpoints.collect();
         if endpoints.is_empty() {
@@ -303,7 +314,6 @@ impl DnsRecordSearch<'_> {
             let by_state_and_tier = one.state.cmp(&other.state).then_with(by_tier);
             by_state_and_tier.then_with(|| self.compare_regions(order, one, other))
         });
-        endpoints.truncate(ENDPOINTS_MAX);
         endpoints
     }
 
@@ -341,7 +351,7 @@ impl DnsRecordSearch<'_> {
             None => vec![endpoint.address],
             // A gateway forwards only to proxies.
             Some(pods) if endpoint.is_direct() && !pods.is_local(endpoint) => Vec::new(),
-            Some(pods) => pods.addresses_for(endpoint),
+            Some(pods) => pods.published_addresses(endpoint),
         }
     }
 

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use mesh::{
-    model::{RegionId, ServiceName},
+    model::{Namespace, RegionId, ServiceName},
     net::silence::SilenceLimit,
     ops::ConfigSection,
-    route::{RampConfig, eject},
+    route::{MeshHostName, RampConfig, eject, matcher::parse_host_name},
     subscribe::{WatchInterest, demand},
 };
 
@@ -219,19 +219,36 @@ impl OutboundConfig {
 
 fn read_upstream(section: &ConfigSection) -> Option<UpstreamListenerConfig> {
     let listen = section.required("listen");
-    let service = section.required("service");
+    let name = read_upstream_name(section);
     let port: Option<u16> = section.required("port");
     let region = section.optional("region");
     section.finish_section();
     if port == Some(0) {
         section.add_error("port", "must be 1 to 65535");
     }
+
+    let name = name?;
+    if region.is_some() && name.region.is_some() {
+        section.add_error("region", "is already part of the service's name; remove it");
+    }
     Some(UpstreamListenerConfig {
         listen: listen?,
-        service: service?,
+        service: name.service,
         port: port?,
-        region,
+        region: region.or(name.region),
     })
+}
+
+/// Reads `service`: any name of a service that includes its namespace.
+fn read_upstream_name(section: &ConfigSection) -> Option<MeshHostName> {
+    let text: String = section.required("service")?;
+    let name = match ServiceName::parse(&text) {
+        Ok(service) => Ok(MeshHostName { service, region: None }),
+        // With `.svc`, the default namespace is never used.
+        Err(_) if text.contains(".svc") => parse_host_name(&text, &Namespace::parse("default").ok()?),
+        Err(error) => Err(error.into()),
+    };
+    name.map_err(|error| section.add_error("service", error)).ok()
 }
 
 #[cfg(test)]

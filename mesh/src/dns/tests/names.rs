@@ -149,7 +149,7 @@ fn equally_near_endpoints_are_rotated() {
 }
 
 #[test]
-fn a_large_headless_service_answers_with_the_same_bounded_subset_in_both_families() {
+fn a_large_headless_service_answers_with_all_endpoints_in_both_families() {
     let pair = |n: u32| {
         let (v4, v6) = (format!("10.0.0.{n}"), format!("fd00::{n:x}"));
         [
@@ -166,7 +166,7 @@ fn a_large_headless_service_answers_with_the_same_bounded_subset_in_both_familie
         resolve_records(&view, query_context(&from), name, A),
         resolve_records(&view, query_context(&from), name, AAAA),
     );
-    assert_eq!(v4.len() + v6.len(), 16);
+    assert_eq!((v4.len(), v6.len()), (40, 40));
 }
 
 #[test]

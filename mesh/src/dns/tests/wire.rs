@@ -180,8 +180,6 @@ async fn oversized_response_is_truncated_over_udp_and_complete_over_tcp() {
         (all.clone(), 512),
         (with_edns(all.clone(), 100), 512),
         (with_edns(all.clone(), 1000), 1000),
-        // The payload size is capped to avoid IP fragmentation.
-        (with_edns(all.clone(), 65_000), 1232),
     ] {
         let bytes = server.exchange_udp_bytes(&request.to_vec().unwrap()).await;
         let response = Message::from_vec(&bytes).unwrap();
@@ -192,9 +190,44 @@ async fn oversized_response_is_truncated_over_udp_and_complete_over_tcp() {
         );
         assert_eq!(response.edns.is_some(), request.edns.is_some());
     }
+    let large = server.query_udp(&with_edns(all.clone(), 65_535)).await;
+    assert_eq!((large.metadata.truncation, large.answers.len()), (false, 24));
     let whole = server.query_tcp(&[all]).await.remove(0);
     assert!(!whole.metadata.truncation);
     assert_eq!((whole.answers.len(), whole.additionals.len()), (24, 12));
+    server.shutdown().await;
+}
+
+#[tokio::test]
+async fn records_beyond_the_size_limit_leave_a_stable_subset() {
+    let endpoints = (0..1500).map(|n| {
+        let address = format!("10.0.{}.{}", n / 250, n % 250);
+        build_test_endpoint("db.shop", &format!("db-{n}"), "eu", &address, EndpointState::Ready).into()
+    });
+    let service = CatalogResource::Service(build_test_service("db.shop", true, &[("pg", 5432)]));
+    let view = build_test_view(endpoints.chain([service]).collect());
+    let server = start_test_dns_server(view, DnsConfig::default()).await;
+    let query = |kind| build_query("db.shop.svc.clusterset.local.", kind);
+    let records = |response: &Message| -> std::collections::BTreeSet<_> {
+        response.answers.iter().map(ToString::to_string).collect()
+    };
+
+    for (request, count, is_truncated) in [
+        (query(RecordType::A), 29, true),
+        (with_edns(query(RecordType::A), 512), 28, false),
+        (with_edns(query(RecordType::A), 1232), 73, true),
+        (with_edns(query(RecordType::SRV), 512), 7, true),
+    ] {
+        let (first, second) = (server.query_udp(&request).await, server.query_udp(&request).await);
+        assert_eq!((first.answers.len(), first.metadata.truncation), (count, is_truncated));
+        assert_eq!(records(&first), records(&second));
+    }
+
+    let over_tcp = server
+        .query_tcp(&[query(RecordType::SRV), query(RecordType::SRV)])
+        .await;
+    assert!(over_tcp[0].answers.len() > 700 && !over_tcp[0].metadata.truncation);
+    assert_eq!(records(&over_tcp[0]), records(&over_tcp[1]));
     server.shutdown().await;
 }
 
@@ -212,7 +245,7 @@ async fn additional_records_are_dropped_before_truncating() {
 }
 
 #[tokio::test]
-async fn capped_endpoint_list_fits_in_udp_without_edns() {
+async fn short_endpoint_list_fits_in_udp_without_edns() {
     let server = start_test_dns_server(build_large_view(), DnsConfig::default()).await;
     let response = server
         .query_udp(&build_query("db.shop.svc.clusterset.local.", RecordType::A))

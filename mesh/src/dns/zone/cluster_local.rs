@@ -71,7 +71,11 @@ impl DnsRecordSearch<'_> {
     /// The ready endpoints of the one cluster that these names refer to: the client's, or else one in its region if
     /// that defines the service, or else one in the oldest origin. Health plays no part in the choice, because `db-0`
     /// of another cluster is another database.
-    fn primary_cluster_endpoints<'e>(&'e self, service: &Service, entry: &'e ServiceEntry) -> Vec<&'e Endpoint> {
+    pub(super) fn primary_cluster_endpoints<'e>(
+        &'e self,
+        service: &Service,
+        entry: &'e ServiceEntry,
+    ) -> Vec<&'e Endpoint> {
         let own = &self.context.from.region;
         let is_defined_here = service.origins.contains(own);
         let candidates =

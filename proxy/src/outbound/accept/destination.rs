@@ -6,7 +6,9 @@ use std::{net::SocketAddr, sync::Arc};
 use http::{Version, uri::Authority};
 use mesh::{
     consul::{ConsulName, ServiceInstance},
-    model::is_virtual_pod,
+    dns::{EndpointName, QueryContext},
+    model::{PodAddresses, View, is_virtual_pod},
+    runtime::clock,
 };
 
 use super::{
@@ -16,7 +18,7 @@ use super::{
 use crate::{
     http::call::ProxyRequest,
     outbound::{
-        egress::{connect::EgressState, connection::DirectConnection, direct::DirectDestination},
+        egress::{connect::EgressState, connection::DirectConnection, direct::DirectDestination, pods::PodPort},
         local_reply::OutboundError,
         routing::route::SharedRouteHandle,
     },
@@ -95,7 +97,67 @@ pub(crate) async fn resolve_captured_destination(
     let host = rules
         .host_at(to.ip())
         .filter(|host| shared.may_be_external(host, &view));
-    host.map(direct).ok_or_else(unknown)
+    if let Some(host) = host {
+        return Ok(direct(host));
+    }
+
+    let authority = resolve_region_authority(&view, &egress.pods.addresses, to).ok_or_else(unknown)?;
+    let slot = local.find_route(&authority).await?;
+    Ok(ConnectionDestination::Service(authority.into(), slot))
+}
+
+/// The name in `region.isthmus` for which DNS returns `to`. `None` if two have it, so that neither gets the other's
+/// traffic.
+fn resolve_region_authority(view: &View, addresses: &PodAddresses, to: SocketAddr) -> Option<String> {
+    let regions = view.regions().map(|peer| &peer.region).chain(view.region());
+    let mut names = regions.filter_map(|region| {
+        let service = view.service_by_virtual_ip(addresses.swap_region_address(to.ip(), region))?;
+        Some(format!("{service}.svc.{region}.region.isthmus:{}", to.port()))
+    });
+    names.next().filter(|first| names.all(|other| other == *first))
+}
+
+/// Resolves the name of one endpoint of a headless service. Returns `None` if `authority` is not such a name.
+async fn resolve_endpoint_name(
+    client: &OutboundHandler,
+    call: &ProxyRequest,
+    authority: &Authority,
+) -> Result<Option<DirectDestination>, OutboundError> {
+    let (local, host) = (&client.worker.local, authority.host());
+    let (params, view) = (&local.shared.routes.builder, local.shared.views.load());
+    let name = EndpointName::parse(host).filter(|name| {
+        // `www.example.com` looks like an endpoint of the service `example` in the namespace `com`.
+        let is_internal = *name.service.namespace() == params.namespace || !local.shared.may_be_external(host, &view);
+        is_internal && view.service(&name.service).is_some_and(|(service, _)| service.headless)
+    });
+    let Some(name) = name else { return Ok(None) };
+
+    // The service's route loads its endpoints and checks the port.
+    let port = authority.port_u16().map_or_else(String::new, |port| format!(":{port}"));
+    let route = local.find_route(&format!("{}{port}", name.service)).await?.load();
+    let context = QueryContext {
+        from: &params.locality,
+        now: clock::wall(),
+        shuffle: 0,
+        ttl: 0,
+        pods: Some(&client.worker.egress.pods.addresses),
+        search: None,
+    };
+    let Some(endpoint) = name.find_endpoint(&local.shared.views.load(), context) else {
+        let unknown = OutboundError::UnknownService(format!("{} has no ready endpoint {host}", name.service));
+        return local.shared.may_be_external(host, &view).then_some(None).ok_or(unknown);
+    };
+
+    if endpoint.is_direct() {
+        let address = SocketAddr::new(endpoint.address, route.target.port).to_string().parse();
+        return Ok(address
+            .ok()
+            .and_then(|address| resolve_external_host(client, call, &address)));
+    }
+    Ok(Some(DirectDestination::Pod(Arc::new(PodPort::new(
+        &route.target,
+        endpoint,
+    )))))
 }
 
 /// For a request on the HTTP listener that names no service, returns its external host, if forwarding there is allowed.
@@ -146,6 +208,11 @@ impl OutboundHandler {
                     && let Some(found) = Box::pin(resolve_consul_name(&self.worker, &name)).await?
                 {
                     return Ok(found);
+                }
+                if self.upstream.is_none()
+                    && let Some(endpoint) = Box::pin(resolve_endpoint_name(self, call, authority)).await?
+                {
+                    return Ok(RequestDestination::Direct(endpoint));
                 }
                 let host = resolve_external_host(self, call, authority);
                 host.map(RequestDestination::Direct).ok_or(refusal)

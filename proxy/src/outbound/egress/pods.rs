@@ -8,9 +8,10 @@ use arc_swap::ArcSwap;
 use mesh::{
     identity::ALPN_TCP_CLIENT,
     model::{
-        ClusterId, Endpoint, EndpointId, EndpointTransport, PodAddresses, Port, Protocol, Service, ServiceName, View,
+        ClusterId, Endpoint, EndpointId, EndpointTransport, PodAddresses, Port, Protocol, SHARED_PORT_LABEL, Service,
+        ServiceName, View,
     },
-    route::{FailoverPolicies, matcher},
+    route::{FailoverPolicies, RouteTarget, matcher},
     rules::{ServiceSelectorSpec, Spec},
 };
 use parking_lot::Mutex;
@@ -41,6 +42,15 @@ pub(crate) struct PodPort {
 }
 
 impl PodPort {
+    pub(crate) fn new(target: &RouteTarget, endpoint: Endpoint) -> Self {
+        Self {
+            service: target.service.clone(),
+            port: target.port,
+            protocol: target.protocol,
+            endpoint: Arc::new(endpoint),
+        }
+    }
+
     /// Fails if a FailoverPolicy forbids the pod's region to serve its service.
     fn check_region(&self, view: &View) -> Result<(), String> {
         let region = &self.endpoint.locality.region;
@@ -164,7 +174,7 @@ fn index_pods(view: &View, directory: &PodDirectory) -> HashMap<SocketAddr, Opti
                             .map(|ip| SocketAddr::new(ip, target)),
                     );
                 }
-                if directory.has_endpoint_addresses {
+                if directory.has_endpoint_addresses || endpoint.labels.get(SHARED_PORT_LABEL).is_some() {
                     targets.extend(
                         addresses
                             .endpoint_addresses(endpoint)
