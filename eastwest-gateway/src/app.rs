@@ -25,7 +25,10 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tracing::{info, warn};
 
-use crate::{accept, config::Config, load::OpenTunnelTracker, metrics::GatewayMetrics, state::GatewayState};
+use crate::{
+    accept, advertise::AdvertisedAddress, config::Config, load::OpenTunnelTracker, metrics::GatewayMetrics,
+    state::GatewayState,
+};
 
 /// Minimum interval between writes of the view cache, which is only needed to start while the registry is down.
 const VIEW_SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +68,7 @@ pub struct Running {
     /// Readiness state, including the conditions still pending.
     pub ready: Readiness,
     data_path: RunningDataPlane,
-    attachment: LeaseAttachment,
+    attachment: Arc<LeaseAttachment>,
 }
 
 impl Running {
@@ -136,15 +139,22 @@ async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error>
     } else {
         runtime.ready.clone()
     };
-    let holder = LeaseHolder::Gateway(pb::Gateway {
+    let mut gateway = pb::Gateway {
         id: config.id.to_string(),
         region: config.region.to_string(),
         cluster: config.cluster.to_string(),
         address: config.advertise.clone(),
         state: pb::EndpointState::from(EndpointState::Ready).into(),
         spiffe_id: identity.id().to_string(),
-    });
+    };
+    let advertised = AdvertisedAddress::start(&config, &nodes, &mut gateway).await;
+    let holder = LeaseHolder::Gateway(gateway.clone());
     let attachment = LeaseAttachment::spawn(AttachConfig::new(nodes), holder, identity, tasks, metrics, &ready);
+    let attachment = Arc::new(attachment);
+    if let Some(advertised) = advertised {
+        let following = advertised.follow(gateway, Arc::clone(&attachment), runtime.stop.clone());
+        tasks.spawn_until_shutdown("own-address", ExitPolicy::Ignore, following);
+    }
     let addresses = data_path.addresses;
     info!(tunnels = %addresses.tunnels, "gateway started");
     Ok(Running {

@@ -31,7 +31,7 @@ pub struct Config {
     /// `listen`: where other clusters' proxies connect. Default `0.0.0.0:15443`, the same port as in Istio.
     pub listen: SocketAddr,
     /// `advertise`: the `host:port` that other clusters dial; a host name is resolved on each dial. Default: `listen`,
-    /// which must then be a reachable address.
+    /// where 0.0.0.0 stands for the machine's current address on its route to the registry.
     pub advertise: String,
     /// `registry`: `host:port` of the region's registry nodes. At least one is required; list more so that the gateway
     /// can start while some are down.
@@ -162,7 +162,7 @@ fn read_advertise_address(file: &ConfigSection, listen: SocketAddr) -> String {
         file.check_host_port("advertise", &advertise);
         return advertise;
     }
-    if (listen.ip().is_unspecified() || listen.port() == 0) && !file.has("advertise") {
+    if listen.port() == 0 && !file.has("advertise") {
         let error = format!(
             "is missing, and listen = \"{listen}\" is not an address that other clusters could dial; write host:port"
         );
@@ -243,6 +243,7 @@ mod tests {
             registry = ["no-port"]
             data_dir = "/tmp/x"
             cluster_id = "eu-1"
+            listen = "0.0.0.0:0"
             [identity]
             token = "t"
             token_file = "f"

@@ -7,6 +7,7 @@
 
 mod accept;
 mod admit;
+mod advertise;
 mod app;
 mod config;
 mod dial;

@@ -13,6 +13,8 @@ pub mod listen;
 pub mod nodes;
 #[doc(hidden)]
 pub mod oidc;
+#[doc(hidden)]
+pub mod own_address;
 pub mod pending_handshakes;
 pub mod probe;
 pub mod resolver;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use mesh::{
     dns,
+    net::own_address::AddressMonitor,
     ops::MetricsRegistry,
     runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
     subscribe::{EndpointIds, TrafficSource, attach},
@@ -149,7 +150,10 @@ async fn start_components(
         ..runtime.attach_config(build_traffic_source(&telemetry, &inbound))
     };
     let consul = Box::pin(ConsulServer::bind(&mut config, runtime.consul_deps(&outbound))).await?;
-    let registration = register::build_registration(&config, inbound.address());
+    let address_monitor = register::start_address_monitor(&config, &runtime.nodes).await;
+    let own_address = address_monitor.as_ref().map(AddressMonitor::current);
+    let mut registration = register::build_registration(&config, inbound.address());
+    register::apply_own_address(&mut registration, own_address);
     let attachment = Arc::new(runtime.register(attach, registration));
     let (services, checked) = watch::channel(config.services.clone());
     let healthy = probe::spawn_health_checks(checked, &tasks, &metrics);
@@ -181,7 +185,11 @@ async fn start_components(
         outbound: outbound.clone(),
         telemetry: Arc::clone(&telemetry),
     };
-    let settings = LiveConfig::new(config, targets);
+    let settings = LiveConfig::new(config, own_address, targets);
+    if let Some(monitor) = address_monitor {
+        let following = Arc::clone(&settings).follow_address(monitor);
+        tasks.spawn_until_shutdown("own-address", ExitPolicy::StopProcess, following);
+    }
     let addresses = Addresses {
         outbound: outbound.address(),
         inbound: inbound.address(),

@@ -120,12 +120,12 @@ impl Config {
         if let Some(Self { inbound, workload, .. }) = &config
             && inbound.listen.ip().is_unspecified()
             && workload.address.is_none()
+            && workload.pod.is_some()
         {
-            let error = format!(
-                "is missing, and inbound.listen = \"{}\" is not an address that others could reach",
-                inbound.listen
+            file.add_error(
+                "workload.address",
+                "is missing; with workload.pod, write the pod's address",
             );
-            file.add_error("workload.address", error);
         }
         file.finish()?;
         config.ok_or_else(Self::incomplete)
@@ -256,6 +256,10 @@ fn read_dns_config(file: &ConfigSection, is_captured: bool) -> (dns::DnsConfig, 
     let mut default = dns::DnsConfig::default();
     if is_captured {
         default.upstreams = dns::DnsUpstreams::System;
+    }
+    if is_captured && listen.ip().is_loopback() {
+        // The application is the only client, and each dropped query would stall it for seconds.
+        default.queries_per_source = 0;
     }
     let settings = dns::DnsConfig::read_with_defaults(&section, default);
     section.finish_section();

@@ -6,10 +6,11 @@ mod registered;
 pub(crate) mod service_selector;
 mod state;
 
-use std::{future::pending, sync::Arc};
+use std::{future::pending, net::IpAddr, sync::Arc};
 
 use mesh::{
     model::{LABELS_MAX, Labels, ServiceName},
+    net::own_address::{AddressMonitor, OwnAddress},
     subscribe::{LeaseAttachment, LeaseHolder},
 };
 use parking_lot::Mutex;
@@ -90,9 +91,11 @@ pub(crate) struct ReloadTargets {
 }
 
 impl LiveConfig {
-    pub(crate) fn new(config: Config, targets: ReloadTargets) -> Arc<Self> {
+    pub(crate) fn new(config: Config, address: Option<OwnAddress>, targets: ReloadTargets) -> Arc<Self> {
+        let mut state = ReloadState::new(config);
+        state.address = address;
         Arc::new(Self {
-            state: Mutex::new(ReloadState::new(config)),
+            state: Mutex::new(state),
             status: watch::Sender::new(RegistrationStatus::Pending),
             targets,
         })
@@ -135,6 +138,24 @@ impl LiveConfig {
         self.change_health(&mut self.state.lock(), |state| state.local = local);
     }
 
+    /// The registered address.
+    pub(crate) fn address(&self) -> IpAddr {
+        let state = self.state.lock();
+        let address = state.address.map(|own| own.ip).or(state.current.workload.address);
+        address.unwrap_or(state.current.inbound.listen.ip())
+    }
+
+    /// Registers each change of the machine's address. Never returns.
+    pub(crate) async fn follow_address(self: Arc<Self>, mut monitor: AddressMonitor) {
+        loop {
+            let address = monitor.next_check().await;
+            let mut state = self.state.lock();
+            if state.address.replace(address) != Some(address) {
+                self.register(&state);
+            }
+        }
+    }
+
     fn change_health(&self, state: &mut ReloadState, change: impl FnOnce(&mut ReloadState)) {
         let before = state.service_state_labels();
         change(state);
@@ -147,6 +168,7 @@ impl LiveConfig {
 
     fn register(&self, state: &ReloadState) {
         let mut registration = register::build_registration(&state.current, self.targets.inbound.address());
+        register::apply_own_address(&mut registration, state.address);
         if let LeaseHolder::Workload(workload) = &mut registration {
             let room = LABELS_MAX.saturating_sub(workload.labels.len());
             workload

@@ -3,7 +3,13 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use mesh::{
-    model::{EndpointId, EndpointState, FRONTED_ADDRESS_LABEL, READINESS_LABEL, fit_labels},
+    model::{
+        EndpointId, EndpointState, FRONTED_ADDRESS_LABEL, LABELS_MAX, READINESS_LABEL, SHARED_PORT_LABEL, fit_labels,
+    },
+    net::{
+        nodes::RegistryNodes,
+        own_address::{ADDRESS_LOST_LABEL, AddressMonitor, OwnAddress},
+    },
     rules::personal_data,
     runtime::{ExitPolicy, Shutdown, TaskSupervisor},
     subscribe::{EndpointIds, LeaseHolder},
@@ -56,11 +62,35 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
     })
 }
 
+/// Starts to monitor the machine's address. `None` for the address of a pod or of loopback, which cannot change.
+pub(crate) async fn start_address_monitor(config: &Config, nodes: &RegistryNodes) -> Option<AddressMonitor> {
+    let address = config.workload.address.unwrap_or(config.inbound.listen.ip());
+    let is_pod = config.workload.pod.is_some() || config.application.is_some();
+    if address.is_loopback() || is_pod && !address.is_unspecified() {
+        return None;
+    }
+    Some(AddressMonitor::start(address, nodes.clone(), &config.data_dir).await)
+}
+
+pub(crate) fn apply_own_address(registration: &mut LeaseHolder, address: Option<OwnAddress>) {
+    if let (LeaseHolder::Workload(workload), Some(address)) = (registration, address) {
+        workload.address = address.ip.to_string();
+        if address.is_lost && workload.labels.len() < LABELS_MAX {
+            workload.labels.insert(ADDRESS_LOST_LABEL.to_owned(), "true".to_owned());
+        }
+    }
+}
+
 /// The labels to register. Those of a pod are cut to the registry's limits, or it would reject the whole workload.
 fn build_registered_labels(config: &Config) -> BTreeMap<String, String> {
     let (live, configured) = (&config.live_pod, &config.workload.labels);
     let mut labels = live.labels.as_ref().unwrap_or(configured).clone();
     labels.extend(config.consul_labels().0);
+    let headless = || config.services.iter().filter(|service| service.headless);
+    let shares_port = headless().any(|one| headless().any(|other| one.port == other.port && one.app != other.app));
+    if shares_port && labels.len() < LABELS_MAX {
+        labels.insert(SHARED_PORT_LABEL.to_owned(), "true".to_owned());
+    }
     if live.has_personal_data {
         labels = BTreeMap::from(&personal_data::tag_endpoint(&labels.into_iter().collect()));
     }

@@ -27,7 +27,7 @@ pub struct WorkloadConfig {
     /// `workload.service_account`. Default `default`, as in Kubernetes.
     pub service_account: ServiceAccount,
     /// `workload.address`: where the cluster's network reaches the inbound listener. Default: the address of
-    /// `inbound.listen`, which must then not be 0.0.0.0.
+    /// `inbound.listen` or, if that is 0.0.0.0, the machine's current address on its route to the registry.
     pub address: Option<IpAddr>,
     /// `workload.hostname`: this endpoint's DNS label in headless services. Default: derived from the address.
     pub hostname: String,

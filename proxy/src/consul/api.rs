@@ -100,7 +100,7 @@ impl ConsulApi {
             "agent/checks" => return filter_rows(self.list_own_checks(&config), params).map(Some),
             "agent/self" => json!({
                 "Config": {"Datacenter": region, "NodeName": node, "Server": false, "Version": CONSUL_VERSION},
-                "Member": {"Name": node, "Addr": config.workload.address.unwrap_or(config.inbound.listen.ip())},
+                "Member": {"Name": node, "Addr": self.agent.live.address()},
                 "Meta": {"cluster": config.cluster, "zone": config.zone},
             }),
             // Also while the registry is down: an application's health check may include this route.

@@ -1,10 +1,11 @@
 //! Keeps registrations and their checks on this host. A name is resolved once, so it cannot be pointed elsewhere later.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
+use mesh::net::own_address::is_own_address;
 use serde::{Deserialize, Serialize};
 use tokio::{
     net::{TcpStream, lookup_host},
@@ -69,21 +70,6 @@ impl LocalAddress {
         }
         Ok(())
     }
-}
-
-/// Sends nothing. Binding alone would also succeed for a broadcast address, or with `ip_nonlocal_bind`.
-pub(super) fn is_own_address(address: IpAddr) -> bool {
-    // IPv4 refuses to route from a foreign address. IPv6 picks a local destination as its own source.
-    let source = if address.is_ipv4() {
-        address
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let routed = UdpSocket::bind((source, 0)).and_then(|socket| {
-        socket.connect((address, 9))?;
-        socket.local_addr()
-    });
-    routed.is_ok_and(|own| own.ip() == address) && !address.is_multicast()
 }
 
 pub(super) async fn is_listening(address: SocketAddr) -> bool {

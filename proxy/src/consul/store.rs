@@ -2,13 +2,10 @@
 
 use std::{fs::DirBuilder, io::ErrorKind, os::unix::fs::DirBuilderExt};
 
-use mesh::ops::write_atomically;
+use mesh::{net::own_address::is_own_address, ops::write_atomically};
 use tracing::warn;
 
-use super::{
-    local_address::{is_listening, is_own_address},
-    service_table::ServiceTable,
-};
+use super::{local_address::is_listening, service_table::ServiceTable};
 use crate::config::Config;
 
 /// Name of the file in `data_dir`.

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use mesh::{
     consul::service_state_label,
     model::{EndpointState, ServiceName},
+    net::own_address::OwnAddress,
 };
 
 use crate::{
@@ -31,6 +32,8 @@ pub(super) struct ReloadState {
     accepted: Option<Arc<Config>>,
     pub(super) local: LocalState,
     pub(super) checked: CheckedStates,
+    /// `None` in a pod, whose address never changes.
+    pub(super) address: Option<OwnAddress>,
 }
 
 impl ReloadState {
@@ -40,13 +43,19 @@ impl ReloadState {
             accepted: None,
             local: LocalState::default(),
             checked: CheckedStates::new(),
+            address: None,
         }
+    }
+
+    pub(super) fn is_address_lost(&self) -> bool {
+        self.address.is_some_and(|address| address.is_lost)
     }
 
     /// The worst state of all services.
     pub(super) fn endpoint_state(&self) -> EndpointState {
         match register::derive_endpoint_state(self.local, self.current.live_pod.readiness) {
             EndpointState::Draining => EndpointState::Draining,
+            _ if self.is_address_lost() => EndpointState::Unhealthy,
             own => self.checked.values().copied().fold(own, Ord::max),
         }
     }
@@ -69,7 +78,7 @@ impl ReloadState {
             };
             Some((service_state_label(&service.name), status.to_owned()))
         };
-        let is_needed = self.endpoint_state() != EndpointState::Ready;
+        let is_needed = self.endpoint_state() != EndpointState::Ready && !self.is_address_lost();
         self.current
             .all_services()
             .filter(|_| is_needed)

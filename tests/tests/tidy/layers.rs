@@ -45,7 +45,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "eastwest-gateway/src",
-        "config refusal metrics load report state probe hello admit resolve dial relay accept app",
+        "config refusal metrics load report state probe hello admit resolve dial relay accept advertise app",
     ),
     (
         "kubernetes/src",

@@ -1,6 +1,7 @@
 //! Collects facts about this node and its dependencies for `isthmus doctor`. Works without a quorum. Every probe has a
 //! timeout, and concurrency is limited.
 
+mod addresses;
 mod disk;
 mod dns;
 mod findings;

@@ -18,6 +18,7 @@ fn default_port(port: &str) -> u16 {
 /// Adds one finding for each unreachable address, naming all nodes that failed to reach it.
 pub(super) fn check_ports(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     case.add_node_findings("catalog-public", findings);
+    case.add_node_findings("address-lost", findings);
     let mut unreachable = BTreeMap::new();
     for (from, reach) in case.failed_probes() {
         let name = match reach.fault.as_str() {

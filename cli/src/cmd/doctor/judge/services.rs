@@ -111,7 +111,7 @@ fn suggest_next_step(service: &ServiceHealth, problem: &HealthProblem) -> String
         format!("`isthmus endpoints {name}` shows their state; the log of each proxy shows which health check fails")
     } else if is(ProblemCause::Unreachable) {
         format!(
-            "`isthmus why {region} {name}` shows the endpoints that its routes allow; check their proxies, and the network to {region}"
+            "`isthmus why {region} {name}` shows the endpoints that its routes allow; check their proxies, their workload.address, and the network to {region}"
         )
     } else if is(ProblemCause::Evacuated) {
         "isthmus drill list".to_owned()

@@ -22,6 +22,7 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
             next: "set listen.http_catalog = false; health checks and metrics stay".to_owned(),
         });
     }
+    findings.extend(super::addresses::list_lost_addresses(state, &config.region));
     // A region without any gateway has a finding of its own.
     if state.peers().next().is_some() && state.gateways().any(|it| it.region == config.region) {
         let counts = state
