@@ -1,0 +1,1 @@
+"""Names and addresses, as glibc, curl, dig and HAProxy see them."""
