@@ -312,8 +312,20 @@ pub(crate) enum CliCommand {
     /// Reload the local proxy's configuration without restarting the application. Lists changes that need a restart; an
     /// invalid file changes nothing
     Reload(ProxyAdminArgs),
+    /// Upgrade or reconfigure a daemon on this machine without a gap: a new process takes its sockets, and the old one
+    /// finishes its connections. If the new one fails, the old one keeps serving
+    HotRestart {
+        /// proxy, gateway, ingress or egress-gateway, or the process ID that the daemon was started with
+        daemon: String,
+    },
     /// Drain the local proxy's workload before stopping it: new requests go elsewhere and in-flight requests finish
-    Drain(ProxyAdminArgs),
+    Drain {
+        #[command(flatten)]
+        proxy: ProxyAdminArgs,
+        /// End the drain: the workload or ingress gets requests again
+        #[arg(long)]
+        end: bool,
+    },
     /// Add the sidecar to Kubernetes manifests: `kubectl get deploy -o yaml | isthmus inject -f - | kubectl apply -f -`
     Inject(InjectArgs),
     /// Print the version of this binary

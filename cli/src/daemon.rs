@@ -4,6 +4,7 @@
 pub(crate) mod cni;
 mod config;
 pub(crate) mod egress_gateway;
+pub(crate) mod hot_restart;
 pub(crate) mod ingress;
 pub(crate) mod launch;
 mod pod;
@@ -18,7 +19,7 @@ use mesh::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{config::parse_proxy_config, reload::ReloadableConfig};
+use self::{config::parse_proxy_config, hot_restart::run_restartable, reload::ReloadableConfig};
 use crate::{
     args::{DaemonArgs, GatewayArgs, LogArgs, ProxyArgs, RegistryArgs},
     failure::{CliError, CliExitCode, CliResult, OrFail},
@@ -61,7 +62,9 @@ pub(crate) async fn run_gateway(args: GatewayArgs) -> CliResult {
     }
     let (file, config) = ReloadableConfig::read(settings, eastwest_gateway::Config::parse)?;
     file.reload_on_hangup(signal(SignalKind::hangup())?, |_| false, drop, &stop);
-    eastwest_gateway::run(config, stop).await.or_fail()
+    let identity = config.identity.clone();
+    let gateway = async { eastwest_gateway::run(config, stop.clone()).await.or_fail() };
+    run_restartable("gateway", &identity, &stop, Box::pin(gateway)).await
 }
 
 /// Runs the Kubernetes controller until shutdown.
@@ -87,7 +90,9 @@ pub(crate) async fn run_shared_proxy(args: DaemonArgs) -> CliResult {
 pub(crate) async fn run_proxy(args: ProxyArgs) -> CliResult<ExitCode> {
     let (file, config) = ReloadableConfig::read(args.settings, parse_proxy_config)?;
     init_logging(&args.log)?;
-    serve_proxy(file, config, &args.command, stop_on_signals()?).await
+    let (identity, stop) = (config.identity.clone(), stop_on_signals()?);
+    let proxy = Box::pin(serve_proxy(file, config, &args.command, stop.clone()));
+    run_restartable("proxy", &identity, &stop, proxy).await
 }
 
 async fn serve_proxy(
@@ -143,10 +148,4 @@ pub(crate) fn stop_on_signals() -> CliResult<Shutdown> {
         order.trigger();
     });
     Ok(stop)
-}
-
-/// Makes the kernel kill this process when its parent exits, even if the parent is killed.
-pub(crate) fn die_with_parent() -> CliResult {
-    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
-        .or_fail_with("--die-with-parent")
 }

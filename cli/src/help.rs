@@ -23,7 +23,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ),
     (
         "Daemon",
-        "init registry gateway proxy controller shared-proxy egress-gateway cni capture reload drain",
+        "init registry gateway proxy controller shared-proxy egress-gateway cni capture reload hot-restart drain",
     ),
     ("Other", "version completion"),
 ];

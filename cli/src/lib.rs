@@ -61,7 +61,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn execute_command(cli: Cli) -> CliResult<ExitCode> {
     if cli.global.die_with_parent {
-        daemon::die_with_parent()?;
+        launch::die_with_parent()?;
     }
     if let CliCommand::Launch { command } = &cli.command {
         return Ok(launch::exec_application(command));
@@ -85,6 +85,9 @@ fn execute_command(cli: Cli) -> CliResult<ExitCode> {
         CliCommand::Run(_) | CliCommand::Ingress(_) | CliCommand::Proxy(_) | CliCommand::SharedProxy(_)
     );
     let done = runtime.block_on(dispatch_command(cli));
+    if let Err(error) = &done {
+        runtime.block_on(daemon::hot_restart::report_failure(error));
+    }
     if has_access_log {
         // The access log's last write blocks forever if standard output is not being read.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));

@@ -15,9 +15,13 @@ use mesh::{
     },
     ops::MetricsRegistry,
     renew::{ObtainIdentityOptions, TokenFileError, obtain_identity},
-    runtime::{DrainTracker, ExitPolicy, Readiness, Shutdown, TaskError, TaskSupervisor},
+    runtime::{
+        DrainTracker, ExitPolicy, Readiness, Shutdown, TaskError, TaskSupervisor,
+        handover::{self, HANDOVER},
+    },
     subscribe::{
-        LeaseAttachment, LeaseHolder, Subscription, SubscriptionConfig, ViewReader, WatchInterest, attach::AttachConfig,
+        LeaseAttachment, LeaseHolder, Subscription, SubscriptionConfig, ViewReader, WatchInterest,
+        attach::AttachConfig, prepare_takeover,
     },
 };
 use proto::registry::v1 as pb;
@@ -74,8 +78,14 @@ pub struct Running {
 impl Running {
     /// Waits for the shutdown signal, then notifies the registry, closes the listener and drains open tunnels until the
     /// deadline. Fails if a critical task exited unexpectedly.
-    pub async fn finish(self) -> Result<(), Error> {
+    pub async fn finish(mut self) -> Result<(), Error> {
         let attachment = self.attachment;
+        self.data_path.wait_for_end().await;
+        if HANDOVER.replaced.is_triggered() {
+            return self.data_path.finish_replaced().await;
+        }
+
+        self.data_path.linger_if_last(&attachment).await;
         let on_drain_start = async || attachment.set_state(EndpointState::Draining);
         self.data_path.finish(on_drain_start, || attachment.detach()).await
     }
@@ -102,7 +112,9 @@ pub fn start(config: Config, stop: Shutdown) -> BoxFuture<'static, Result<Runnin
 
 async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error> {
     // Trial bind, to report a port conflict before waiting for the registry.
-    drop(listen_tcp(config.listen)?);
+    if !handover::has_inherited_sockets() {
+        drop(listen_tcp(config.listen)?);
+    }
     let data_dir = |source| Error::DataDir {
         path: config.data_dir.clone(),
         source,
@@ -155,6 +167,9 @@ async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error>
         let following = advertised.follow(gateway, Arc::clone(&attachment), runtime.stop.clone());
         tasks.spawn_until_shutdown("own-address", ExitPolicy::Ignore, following);
     }
+
+    let readiness = runtime.ready.clone();
+    prepare_takeover(&attachment, subscription.connectivity(), move || readiness.pending()).await;
     let addresses = data_path.addresses;
     info!(tunnels = %addresses.tunnels, "gateway started");
     Ok(Running {
@@ -249,6 +264,8 @@ pub(crate) struct RunningDataPlane {
     pub(crate) addresses: Addresses,
     runtime: GatewayRuntime,
     gateway: Arc<GatewayState>,
+    /// How long tunnels may continue once the listener is closed.
+    deadline: Duration,
 }
 
 impl RunningDataPlane {
@@ -288,7 +305,7 @@ impl RunningDataPlane {
             relays,
             sources: KeyedLimiter::new(limits.connections_per_source),
             drain: DrainTracker::default(),
-            stop: runtime.stop.clone(),
+            stop: Shutdown::default(),
             cut: Shutdown::default(),
             config: config.clone(),
         });
@@ -302,7 +319,38 @@ impl RunningDataPlane {
             addresses,
             runtime,
             gateway,
+            deadline: config.timeouts.drain,
         })
+    }
+
+    async fn wait_for_end(&self) {
+        tokio::select! {
+            () = self.runtime.stop.triggered() => {}
+            // A critical task failed: shut down gracefully so that tunnels can finish.
+            () = self.runtime.tasks.shutdown().triggered() => self.runtime.stop.trigger(),
+            () = HANDOVER.replaced.triggered() => {}
+        }
+    }
+
+    /// Drains with the port open if clients have no other gateway. Otherwise a closed port moves them sooner.
+    async fn linger_if_last(&mut self, attachment: &LeaseAttachment) {
+        let (config, view) = (&self.gateway.config, self.gateway.views.load());
+        let has_other = view
+            .gateways_into(&config.cluster)
+            .any(|it| it.id != config.id && it.state == EndpointState::Ready);
+        if HANDOVER.is_enabled() && !has_other && !self.runtime.tasks.shutdown().is_triggered() {
+            attachment.set_state(EndpointState::Serving);
+            let _draining = self.runtime.ready.hold("drain");
+            self.deadline = handover::linger(&[&self.gateway.drain], self.deadline).await;
+        }
+    }
+
+    async fn finish_replaced(self) -> Result<(), Error> {
+        let GatewayRuntime { tasks, stop, .. } = &self.runtime;
+        handover::finish_replaced(&[&self.gateway.drain], tasks, stop, self.deadline).await;
+        self.gateway.cut.trigger();
+        self.gateway.relays.abort_all();
+        Ok(tasks.join(JOIN_DEADLINE).await?)
     }
 
     /// Waits for shutdown or a critical task failure, then drains. Calls `on_drain_start` before the drain and
@@ -312,14 +360,11 @@ impl RunningDataPlane {
         on_drain_start: impl AsyncFnOnce(),
         on_drain_end: impl AsyncFnOnce(),
     ) -> Result<(), Error> {
-        tokio::select! {
-            () = self.runtime.stop.triggered() => {}
-            // A critical task failed: shut down gracefully so that tunnels can finish.
-            () = self.runtime.tasks.shutdown().triggered() => self.runtime.stop.trigger(),
-        }
+        self.wait_for_end().await;
+        self.gateway.stop.trigger();
         let _draining = self.runtime.ready.hold("drain");
         on_drain_start().await;
-        let (drain, deadline) = (&self.gateway.drain, self.gateway.config.timeouts.drain);
+        let (drain, deadline) = (&self.gateway.drain, self.deadline);
         info!(tunnels = drain.count(), ?deadline, "draining");
         let left = drain.finish(deadline).await;
         if left > 0 {

@@ -4,6 +4,8 @@
 pub mod backoff;
 pub mod clock;
 pub mod executor;
+#[doc(hidden)]
+pub mod handover;
 pub(crate) mod metrics;
 mod process_metrics;
 pub mod queue;

@@ -14,6 +14,7 @@ mod persist;
 mod publish;
 mod session;
 mod shares;
+mod takeover;
 mod tap_channel;
 mod traffic_reporter;
 mod traffic_source;
@@ -30,8 +31,12 @@ pub use lease_holder::LeaseHolder;
 pub use outcomes::{OUTCOME_PORTS_MAX, OutcomeExchange};
 pub use publish::{ViewPublisher, ViewReader};
 pub use session::{Subscription, SubscriptionConfig};
+#[doc(hidden)]
+pub use takeover::prepare_takeover;
 pub use tap_channel::TapChannel;
 pub use traffic_source::TrafficSource;
+#[doc(hidden)]
+pub use usage::MAINTENANCE_NOTICE;
 pub use usage::UsageReporter;
 
 #[doc(hidden)]

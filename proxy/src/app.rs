@@ -11,7 +11,7 @@ use mesh::{
     net::own_address::AddressMonitor,
     ops::MetricsRegistry,
     runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
-    subscribe::{EndpointIds, TrafficSource, attach},
+    subscribe::{EndpointIds, TrafficSource, attach, prepare_takeover},
 };
 use tokio::sync::watch;
 
@@ -177,7 +177,11 @@ async fn start_components(
             Some(serving.await?.address)
         }
     };
-    let drainer = DrainSignal::new(draining, ready.clone(), inbound.clone());
+    let drained = inbound.clone();
+    let drainer = DrainSignal::new(ready.clone(), move |is_draining| {
+        draining.send_replace(is_draining);
+        drained.set_draining(is_draining);
+    });
     let targets = reload::ReloadTargets {
         services,
         attachment: Arc::clone(&attachment),
@@ -211,12 +215,19 @@ async fn start_components(
     capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks);
     drop(unmonitored);
     let reload = pages::ReloadHandler::default();
-    let drained = drainer.clone();
     let routes = runtime
-        .admin_routes(pages::INDEX_PAGE, &outbound, move || drained.start_draining())
+        .admin_routes(pages::INDEX_PAGE, &outbound)
+        .merge(drainer.routes(shutdown.clone()))
         .merge(pages::build_config_route(Arc::clone(&settings)))
         .merge(pages::build_reload_route(Arc::clone(&reload), Arc::clone(&settings)));
     pages.serve(routes, &tasks);
+
+    let (readiness, health) = (ready.clone(), healthy.clone());
+    let pending = move || {
+        let unhealthy = (!*health.borrow()).then_some("the application's health checks");
+        readiness.pending().into_iter().chain(unhealthy).collect()
+    };
+    prepare_takeover(&attachment, runtime.subscription.connectivity(), pending).await;
     Ok(Running {
         addresses,
         consul,

@@ -3,15 +3,41 @@
 
 use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 
-use rustix::process::{Pid, Signal, kill_process};
+use mesh::runtime::handover::{carry_state, inherited_state};
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, kill_process, test_kill_process},
+};
 use tokio::process::{Child, Command};
 use tracing::{info, warn};
 
+const PID_KEY: &str = "application";
+/// How often to check on an application that is another process's child.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 pub(crate) struct ApplicationProcess {
-    child: Child,
+    pid: Pid,
+    /// `None` after a hot restart: the application stays a child of the first process.
+    child: Option<Child>,
 }
 
 impl ApplicationProcess {
+    fn new(id: Option<u32>, child: Option<Child>) -> io::Result<Self> {
+        let pid = id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        let pid = pid.ok_or_else(|| io::Error::other("it has not started yet; try again"))?;
+        carry_state(PID_KEY, move || id, drop);
+        Ok(Self { pid, child })
+    }
+
+    /// Takes over the application of the previous process.
+    pub(crate) fn inherit() -> io::Result<Self> {
+        Self::new(inherited_state(PID_KEY), None)
+    }
+
+    pub(crate) fn is_child(&self) -> bool {
+        self.child.is_some()
+    }
+
     /// Spawns `command`, prefixed by `launcher` (may be empty), without a shell. The child inherits the standard
     /// streams and the environment, plus `environment`.
     pub(crate) fn spawn(launcher: &[String], command: &[String], environment: &[(&str, String)]) -> io::Result<Self> {
@@ -25,22 +51,25 @@ impl ApplicationProcess {
             .kill_on_drop(true)
             .spawn()?;
         info!(program, pid = child.id(), "application started");
-        Ok(Self { child })
+        Self::new(child.id(), Some(child))
     }
 
-    /// Waits for the process to exit and returns its exit code. Cancel safe.
+    /// Waits for the process to exit and returns its exit code, or 0 if it is not a child. Cancel safe.
     pub(crate) async fn wait(&mut self) -> i32 {
-        let status = self.child.wait().await;
+        let Some(child) = &mut self.child else {
+            while test_kill_process(self.pid) != Err(Errno::SRCH) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            return 0;
+        };
+        let status = child.wait().await;
         let status = status.inspect_err(|error| warn!(%error, "cannot wait for the application"));
         status.map_or(1, shell_exit_code)
     }
 
     /// Sends SIGTERM, then SIGKILL if the process is still running after the grace period.
     pub(crate) async fn terminate(&mut self, patience: Duration) -> i32 {
-        let pid = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        if let Some(pid) = pid
-            && let Err(error) = kill_process(pid, Signal::TERM)
-        {
+        if let Err(error) = kill_process(self.pid, Signal::TERM) {
             warn!(%error, "cannot send SIGTERM to the application");
         }
         if let Ok(code) = tokio::time::timeout(patience, self.wait()).await {
@@ -48,7 +77,7 @@ impl ApplicationProcess {
         }
         warn!(?patience, "application did not stop in time; killing it");
         // Fails only if the process has already exited.
-        let _ = self.child.start_kill();
+        let _ = kill_process(self.pid, Signal::KILL);
         self.wait().await
     }
 }

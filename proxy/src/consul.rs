@@ -27,7 +27,7 @@ use mesh::{
     model::PodAddresses,
     net::listen::listen_tcp,
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, TaskSupervisor},
+    runtime::{ExitPolicy, TaskSupervisor, handover::HANDOVER},
     subscribe::{EndpointLoader, RegistryConnectivity},
 };
 use tokio::net::TcpListener;
@@ -86,7 +86,7 @@ impl ConsulServer {
                 Some(_) => deps.pods.clone().in_pod(detect_ip_families()),
                 None => deps.pods.clone(),
             },
-            loopback: Arc::new(LoopbackListeners::new(&deps, proxy.outbound.connections_max)),
+            loopback: LoopbackListeners::new(&deps, proxy.outbound.connections_max),
         };
         Ok(Some(Self {
             directory,
@@ -112,6 +112,7 @@ impl ConsulServer {
             watcher: QueryWatcher::new(self.directory, deps.demand, services_max, blocked_max, &deps.metrics),
             contact: deps.contact,
         });
+        api.agent.carry_over();
         let server = Arc::new(ApiListener {
             api: Arc::clone(&api),
             token: self.token,
@@ -121,8 +122,8 @@ impl ConsulServer {
         tasks.spawn_until_shutdown("consul", ExitPolicy::StopProcess, async move {
             tokio::select! {
                 () = server.accept(self.listener, blocked_max) => {}
-                () = api.agent.run() => {}
-                () = api.agent.retry_pending() => {}
+                () = HANDOVER.run_in_turn(Box::pin(api.agent.run())) => {}
+                () = HANDOVER.run_in_turn(Box::pin(api.agent.retry_pending())) => {}
                 () = api.watcher.run() => {}
             }
         });

@@ -24,6 +24,7 @@ mod forwarded;
 mod grpc_web;
 mod health;
 mod listeners;
+mod maintenance;
 mod proxy_protocol;
 mod request;
 mod routes;

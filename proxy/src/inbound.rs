@@ -324,7 +324,7 @@ impl InboundProxy {
 
     /// Closes each HTTP/1 connection after its next response. Clients without a sidecar do not learn about the drain
     /// from the registry; this makes them reconnect elsewhere before the application stops.
-    pub(crate) fn start_draining(&self) {
-        self.shared.is_draining.store(true, Ordering::Relaxed);
+    pub(crate) fn set_draining(&self, is_draining: bool) {
+        self.shared.is_draining.store(is_draining, Ordering::Relaxed);
     }
 }

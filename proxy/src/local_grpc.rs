@@ -9,7 +9,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
-use mesh::runtime::HyperExecutor;
+use mesh::runtime::{HyperExecutor, handover::HANDOVER};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::{Status, body::Body};
 
@@ -29,7 +29,12 @@ where
     let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer));
     let respond =
         |result: Result<S, Status>| Ok::<_, Infallible>(result.map_or_else(Status::into_http, build_response));
-    Box::pin(builder.serve_connection(io, service_fn(move |request| handle(request).map(respond)))).await
+    let mut serving = Box::pin(builder.serve_connection(io, service_fn(move |request| handle(request).map(respond))));
+    if let Some(ended) = HANDOVER.replaced.run_until_triggered(&mut serving).await {
+        return ended;
+    }
+    serving.as_mut().graceful_shutdown();
+    serving.await
 }
 
 fn build_response(frames: impl Stream<Item = Frame<Bytes>> + Send + 'static) -> Response<Body> {

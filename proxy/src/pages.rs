@@ -20,14 +20,14 @@ use mesh::{
     net::listen::listen_tcp,
     ops::MetricsRegistry,
     route::SampleRequest,
-    runtime::{ExitPolicy, Readiness, ReadinessGuard, TaskSupervisor},
+    runtime::{ExitPolicy, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, handover::carry_state},
 };
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::{net::TcpListener, sync::watch};
+use tokio::net::TcpListener;
 
 use crate::{
     error::Error,
-    inbound::InboundProxy,
     outbound::{OutboundProxy, RouteLookupError},
     reload::LiveConfig,
     telemetry::ProxyTelemetry,
@@ -109,6 +109,7 @@ pub(crate) const INDEX_PAGE: &str = "\
 POST /reload                 read the settings file again
 POST /access-log?mode=all    log each request (off, errors, all)
 POST /drain                  take the workload out of service before a stop
+DELETE /drain                put it back
 ";
 
 /// `GET /config`: the current configuration.
@@ -169,26 +170,45 @@ pub(crate) fn build_access_log_route(telemetry: Arc<ProxyTelemetry>) -> Router {
 /// Signals to the registry, the readiness endpoint and clients that this workload is draining. Traffic keeps flowing.
 #[derive(Clone)]
 pub(crate) struct DrainSignal {
-    draining: watch::Sender<bool>,
     ready: Readiness,
-    inbound: InboundProxy,
-    unready: Arc<OnceLock<ReadinessGuard>>,
+    /// Held during `announce`, so that changes arrive in order.
+    unready: Arc<Mutex<Option<ReadinessGuard>>>,
+    announce: Arc<dyn Fn(bool) + Send + Sync>,
 }
 
 impl DrainSignal {
-    pub(crate) fn new(draining: watch::Sender<bool>, ready: Readiness, inbound: InboundProxy) -> Self {
-        Self {
-            draining,
+    pub(crate) fn new(ready: Readiness, announce: impl Fn(bool) + Send + Sync + 'static) -> Self {
+        let signal = Self {
             ready,
-            inbound,
             unready: Arc::default(),
-        }
+            announce: Arc::new(announce),
+        };
+        let (unready, carried) = (Arc::clone(&signal.unready), signal.clone());
+        carry_state("draining", move || unready.lock().is_some(), move |on| carried.set(on));
+        signal
     }
 
-    pub(crate) fn start_draining(&self) {
-        self.unready.get_or_init(|| self.ready.hold("draining"));
-        self.draining.send_replace(true);
-        self.inbound.start_draining();
+    pub(crate) fn set(&self, is_draining: bool) {
+        let mut unready = self.unready.lock();
+        *unready = is_draining.then(|| self.ready.hold("draining"));
+        (self.announce)(is_draining);
+    }
+
+    /// `POST /drain` is for a preStop hook: requests are still served until `stop`. `DELETE /drain` undoes it.
+    pub(crate) fn routes(&self, stop: Shutdown) -> Router {
+        let (started, ended) = (self.clone(), self.clone());
+        let handle_start = async move || {
+            started.set(true);
+            (StatusCode::ACCEPTED, "draining\n")
+        };
+        let handle_end = async move || {
+            if stop.is_triggered() {
+                return (StatusCode::CONFLICT, "the daemon is stopping; start it again\n");
+            }
+            ended.set(false);
+            (StatusCode::OK, "not draining\n")
+        };
+        Router::new().route("/drain", post(handle_start).delete(handle_end))
     }
 }
 

@@ -371,7 +371,7 @@ impl SharedProxy {
             sender.send_replace(Some(proxy));
             pod.ending.triggered().await;
             // A terminating pod may still finish its work and make requests.
-            drainer.start_draining();
+            drainer.set(true);
             std::future::pending::<()>().await;
         };
         tokio::select! {

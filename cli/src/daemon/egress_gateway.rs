@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use super::{config, init_logging, pod, reload::ReloadableConfig, serve_proxy, stop_on_signals};
+use super::{
+    config, hot_restart::run_restartable, init_logging, pod, reload::ReloadableConfig, serve_proxy, stop_on_signals,
+};
 use crate::{
     args::{EgressGatewayArgs, EgressGatewayCommand},
     failure::CliResult,
@@ -35,7 +37,9 @@ pub(crate) async fn run_egress_gateway(args: EgressGatewayArgs) -> CliResult<Exi
         pod::add_trust_config(&mut settings, &stop).await?;
     }
     let (file, config) = ReloadableConfig::read(settings, config::parse_egress_gateway_config)?;
-    serve_proxy(file, config, &[], stop).await
+    let identity = config.identity.clone();
+    let gateway = Box::pin(serve_proxy(file, config, &[], stop.clone()));
+    run_restartable("egress-gateway", &identity, &stop, gateway).await
 }
 
 fn format_network_policy(peers: &[String]) -> String {

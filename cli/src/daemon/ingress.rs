@@ -7,7 +7,9 @@ use mesh::{renew::ObtainIdentityError, runtime::Shutdown};
 use proxy::edge::{IngressConfig, RunningIngress, SecretDirectory, SecretSource, SecretUpdates, start_ingress};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{config::parse_ingress_config, init_logging, reload::ReloadableConfig, stop_on_signals};
+use super::{
+    config::parse_ingress_config, hot_restart::run_restartable, init_logging, reload::ReloadableConfig, stop_on_signals,
+};
 use crate::{
     args::{ConfigSource, IngressArgs},
     failure::{CliResult, OrFail},
@@ -36,10 +38,14 @@ pub(crate) async fn run_ingress(args: &IngressArgs) -> CliResult {
         true => Some(ClusterSecrets::new(kubernetes::connect_api_server().await.or_fail()?)),
         false => None,
     };
-    match start_with_secrets(config, cluster, stop).await? {
-        Some(running) => running.finish().await.or_fail(),
-        None => Ok(()),
-    }
+    let identity = config.proxy.identity.clone();
+    let ingress = async {
+        match start_with_secrets(config, cluster, stop.clone()).await? {
+            Some(running) => running.finish().await.or_fail(),
+            None => Ok(()),
+        }
+    };
+    run_restartable("ingress", &identity, &stop, Box::pin(ingress)).await
 }
 
 pub(crate) fn load_ingress_config(settings: ConfigSource) -> CliResult<IngressConfig> {

@@ -7,7 +7,10 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::render::print_stderr;
+use crate::{
+    failure::{CliResult, OrFail},
+    render::print_stderr,
+};
 
 /// The exit codes that shells use for a command that is missing or not executable.
 const NOT_FOUND: u8 = 127;
@@ -31,4 +34,10 @@ pub(crate) fn exec_application(command: &[String]) -> ExitCode {
         ErrorKind::NotFound => NOT_FOUND.into(),
         _ => NOT_EXECUTABLE.into(),
     }
+}
+
+/// Makes the kernel kill this process when its parent exits, even if the parent is killed.
+pub(crate) fn die_with_parent() -> CliResult {
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        .or_fail_with("--die-with-parent")
 }

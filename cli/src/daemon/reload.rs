@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mesh::{
     ops::{ConfigErrors, diff_config_keys},
-    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
+    runtime::{ExitPolicy, Shutdown, TaskSupervisor, handover::HANDOVER},
 };
 use parking_lot::Mutex;
 use tokio::signal::unix::Signal;
@@ -85,8 +85,8 @@ impl<C: 'static> ReloadableConfig<C> {
             result
         });
         let (reload, stop) = (Arc::clone(&again), stop.clone());
-        TaskSupervisor::new(stop.clone()).spawn("hangup", ExitPolicy::Ignore, async move {
-            while stop.run_until_triggered(hangup.recv()).await.is_some() {
+        TaskSupervisor::new(stop).spawn_until_shutdown("hangup", ExitPolicy::Ignore, async move {
+            while HANDOVER.replaced.run_until_triggered(hangup.recv()).await.is_some() {
                 // Ignore the result, which `reload` has already logged.
                 let _ = reload();
             }

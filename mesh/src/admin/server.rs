@@ -7,7 +7,7 @@ use axum::{
     Router,
     extract::Request,
     http::{HeaderName, Method, StatusCode, header},
-    response::IntoResponse,
+    response::{IntoResponse, Response},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -24,7 +24,7 @@ use crate::{
         pending_handshakes::HandshakeLimits,
     },
     ops::MetricsRegistry,
-    runtime::Shutdown,
+    runtime::{Shutdown, handover::HANDOVER},
 };
 
 /// The log target. Differs from the module path so that existing log filters keep working.
@@ -84,8 +84,18 @@ fn is_cross_origin_write(request: &Request<Incoming>) -> bool {
     !only_reads && !text(header::ORIGIN).is_none_or(is_own)
 }
 
+/// Sends the client to the new process. A change made here would have no effect.
+async fn respond_as_replaced(routes: Router, request: Request<Incoming>) -> Response {
+    let response = match request.method().is_safe() {
+        true => routes.oneshot(request).await.into_response(),
+        false => (StatusCode::SERVICE_UNAVAILABLE, "the daemon has restarted; try again\n").into_response(),
+    };
+    ([(header::CONNECTION, "close")], response).into_response()
+}
+
 async fn serve_connection(accepted: AcceptedConnection, tls: Option<TlsAcceptor>, routes: Router, stop: Shutdown) {
     let AcceptedConnection { stream, peer, mut slot } = accepted;
+    let _client = HANDOVER.local_clients.guard();
     let stream = match tls {
         None => Either::Left(stream),
         Some(tls) => tokio::select! {
@@ -102,6 +112,9 @@ async fn serve_connection(accepted: AcceptedConnection, tls: Option<TlsAcceptor>
         async move {
             if is_cross_origin_write(&request) {
                 return Ok((StatusCode::FORBIDDEN, "cross-site requests cannot make changes\n").into_response());
+            }
+            if HANDOVER.replaced.is_triggered() {
+                return Ok(respond_as_replaced(routes, request).await);
             }
             routes.oneshot(request).await
         }

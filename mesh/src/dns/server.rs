@@ -31,10 +31,13 @@ use super::{
 use crate::{
     consul::ConsulDirectory,
     model::{Locality, Namespace, PodAddresses},
-    net::listen::original_destination,
+    net::listen::{bind_listener, original_destination},
     ops::MetricsRegistry,
     route::EgressRoutesCache,
-    runtime::{ExitPolicy, ExponentialBackoff, TaskSupervisor, clock},
+    runtime::{
+        ExitPolicy, ExponentialBackoff, TaskSupervisor, clock,
+        handover::{HANDOVER, SharedListener, inherit_socket},
+    },
     subscribe::{EndpointLoader, ViewReader},
 };
 
@@ -208,8 +211,11 @@ pub async fn start_dns_server(
 async fn bind_udp_and_tcp(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut attempt = 1;
     loop {
-        let udp = UdpSocket::bind(listen).await?;
-        match TcpListener::bind(udp.local_addr()?).await {
+        let udp = match inherit_socket(socket2::Type::DGRAM, &listen.into()) {
+            Some(socket) => UdpSocket::from_std(socket.into())?,
+            None => UdpSocket::bind(listen).await?,
+        };
+        match bind_listener(udp.local_addr()?) {
             Ok(tcp) => return Ok((udp, tcp)),
             Err(_) if listen.port() == 0 && attempt < BIND_ATTEMPTS_MAX => attempt += 1,
             Err(error) => return Err(error),
@@ -234,11 +240,15 @@ impl DnsServerState {
 }
 
 async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
-    let socket = Arc::new(socket);
+    let mut listener = SharedListener::new(socket);
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(10), Duration::from_secs(1));
     loop {
-        let (len, client) = match socket.recv_from(&mut buffer).await {
+        let space = &mut buffer;
+        let (received, socket) = listener
+            .receive(|it| async move { (it.recv_from(space).await, it) })
+            .await;
+        let (len, client) = match received {
             Ok(received) => received,
             Err(error) => {
                 // Usually an ICMP error for a client that is gone. Back off so that a persistent error does not spin.
@@ -262,8 +272,9 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
                     shared.metrics.dropped.increment(1);
                     continue;
                 };
-                let (request, socket, inner) = (buffer[..len].to_vec(), Arc::clone(&socket), Arc::clone(&shared));
+                let (request, inner) = (buffer[..len].to_vec(), Arc::clone(&shared));
                 shared.tasks.spawn("dns-later", ExitPolicy::Ignore, async move {
+                    let _client = HANDOVER.local_clients.guard();
                     // Do not let a slow upstream delay shutdown.
                     let resolving = inner.resolve_datagram(&request, client, action);
                     if let Some(Some(reply)) = inner.tasks.shutdown().run_until_triggered(resolving).await {
@@ -278,11 +289,12 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Arc<DnsServerState>, connections_max: usize) {
+    let mut listener = SharedListener::new(listener);
     let connections = Arc::new(Semaphore::new(connections_max));
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(10), Duration::from_secs(1));
     // The permit comes first, so that excess clients queue in the kernel.
     while let Ok(permit) = Arc::clone(&connections).acquire_owned().await {
-        let (stream, peer) = match listener.accept().await {
+        let (stream, peer) = match listener.receive(|it| async move { it.accept().await }).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "DNS cannot accept connections");
@@ -293,6 +305,7 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<DnsServerState>, connectio
         backoff.reset();
         let (inner, tasks) = (Arc::clone(&shared), &shared.tasks);
         tasks.spawn_until_shutdown("dns-connection", ExitPolicy::Ignore, async move {
+            let _client = HANDOVER.local_clients.guard();
             if let Err(error) = serve_connection(stream, peer.ip(), &inner).await {
                 debug!(%error, "dns connection ended");
             }

@@ -19,7 +19,7 @@ use super::{
     encode_pem, leaf_validity,
     verify::{CertVerifyError, leaf_dns_name, validate_leaf_cert},
 };
-use crate::model::Timestamp;
+use crate::{model::Timestamp, runtime::handover::HANDOVER};
 
 pub(crate) const CHAIN_FILE: &str = "svid.pem";
 pub(crate) const KEY_FILE: &str = "key.pem";
@@ -232,20 +232,22 @@ pub fn replace_private_file(
     use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let temporary = directory.join(format!(".{name}.new"));
-    match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut options = fs::OpenOptions::new();
-    let mut file = options.write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let written = write(&mut file).and_then(|()| file.sync_all());
-    if let Err(error) = written {
-        // The partial file may be what filled the disk. If removal fails, the next write retries it.
-        let _ = fs::remove_file(&temporary);
-        return Err(error);
-    }
-    fs::rename(temporary, directory.join(name))?;
-    fs::File::open(directory)?.sync_all()
+    HANDOVER.write_in_turn(directory, || {
+        match fs::remove_file(&temporary) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut options = fs::OpenOptions::new();
+        let mut file = options.write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let written = write(&mut file).and_then(|()| file.sync_all());
+        if let Err(error) = written {
+            // The partial file may be what filled the disk. If removal fails, the next write retries it.
+            let _ = fs::remove_file(&temporary);
+            return Err(error);
+        }
+        fs::rename(temporary, directory.join(name))?;
+        fs::File::open(directory)?.sync_all()
+    })
 }
 
 #[cfg(test)]

@@ -19,7 +19,10 @@ use tracing::warn;
 use super::pending_handshakes::{self, PendingHandshake, PendingHandshakes};
 use crate::{
     ops::{LogThrottle, MetricsRegistry},
-    runtime::ExponentialBackoff,
+    runtime::{
+        ExponentialBackoff,
+        handover::{SharedListener, inherit_socket},
+    },
 };
 
 #[doc(hidden)]
@@ -69,7 +72,10 @@ fn bind_with_ipv4_fallback<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> 
     }
 }
 
-fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
+    if let Some(socket) = inherit_socket(Type::STREAM, &address.into()) {
+        return TcpListener::from_std(socket.into());
+    }
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.ip() == Ipv6Addr::UNSPECIFIED {
         // Do not depend on net.ipv6.bindv6only.
@@ -161,7 +167,7 @@ pub struct AcceptedConnection {
 /// Accepts connections up to a concurrency limit.
 pub struct BoundedAcceptor {
     name: &'static str,
-    listener: TcpListener,
+    listener: SharedListener<TcpListener>,
     capacity: Arc<ListenerCapacity>,
     backoff: ExponentialBackoff,
     log: LogThrottle,
@@ -187,7 +193,7 @@ impl BoundedAcceptor {
         limit.set(connections_max as f64);
         Self {
             name,
-            listener,
+            listener: SharedListener::new(listener),
             capacity: Arc::new(ListenerCapacity {
                 slots: Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)),
                 open: metrics.gauge("isthmus_connections", "open connections", &label),
@@ -221,14 +227,14 @@ impl BoundedAcceptor {
 
     /// Returns the listener's address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+        self.listener.socket()?.local_addr()
     }
 
     /// Accepts the next connection, backing off on errors. Connections over the limit are reset immediately, so that
     /// clients can fail over instead of hanging. Cancel-safe.
     pub async fn accept(&mut self) -> AcceptedConnection {
         loop {
-            match self.listener.accept().await {
+            match self.listener.receive(|it| async move { it.accept().await }).await {
                 Ok((stream, peer)) => {
                     self.backoff.reset();
                     if let Some(accepted) = self.try_admit(stream, peer) {

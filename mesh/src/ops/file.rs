@@ -6,6 +6,8 @@ use std::{
     path::Path,
 };
 
+use crate::runtime::handover::HANDOVER;
+
 /// Replaces a file, creating its directory if needed. Even after a power loss, readers see the old content or the new
 /// one. Blocking.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -14,9 +16,11 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(directory)?.sync_all()
+    HANDOVER.write_in_turn(directory, || {
+        let mut file = File::create(&temporary)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        File::open(directory)?.sync_all()
+    })
 }

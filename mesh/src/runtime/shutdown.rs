@@ -1,7 +1,8 @@
 //! Graceful shutdown in four steps: become unready, stop accepting, drain until a deadline, and close the rest.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -50,7 +51,8 @@ impl Shutdown {
 /// Tracks in-flight work, so that shutdown can wait for it.
 #[derive(Clone, Debug, Default)]
 pub struct DrainTracker {
-    tracker: TaskTracker,
+    /// A leaf lock.
+    tracker: Arc<Mutex<TaskTracker>>,
 }
 
 impl DrainTracker {
@@ -58,22 +60,30 @@ impl DrainTracker {
     #[must_use]
     pub fn guard(&self) -> DrainGuard {
         DrainGuard {
-            _token: self.tracker.token(),
+            _token: self.tracker.lock().token(),
         }
     }
 
     /// Returns the number of live guards.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.tracker.len()
+        self.tracker.lock().len()
     }
 
     /// Waits up to `deadline` for all guards to be dropped. Returns how many remain.
     pub async fn finish(&self, deadline: Duration) -> usize {
-        self.tracker.close();
+        let tracker = self.tracker.lock().clone();
+        tracker.close();
         // The timeout error is ignored: the caller sees that guards remain from the returned count.
-        let _ = tokio::time::timeout(deadline, self.tracker.wait()).await;
-        self.tracker.len()
+        let _ = tokio::time::timeout(deadline, tracker.wait()).await;
+        tracker.len()
+    }
+
+    /// Waits for the guards that exist now. Other calls no longer count them.
+    pub(super) async fn finish_current(&self) {
+        let tracker = std::mem::take(&mut *self.tracker.lock());
+        tracker.close();
+        tracker.wait().await;
     }
 }
 

@@ -158,7 +158,7 @@ impl LeaseAttachment {
         tasks.spawn("attachment", ExitPolicy::StopProcess, async move {
             tokio::select! {
                 biased; // A fixed order keeps simulations reproducible.
-                _ = stop.run_until_triggered(keeper.run()) => {}
+                _ = stop.run_until_triggered(crate::runtime::handover::HANDOVER.hold_lease(Box::pin(keeper.run()))) => {}
                 () = traffic.run() => {}
             }
             done.trigger();

@@ -38,6 +38,9 @@ const REPORT_MIN: f64 = 5.0;
 /// Minimum interval between reports.
 const REPORT_GAP: Duration = Duration::from_millis(50);
 
+/// The entry of `ejected` in a heartbeat response which says that the workload is in maintenance.
+pub const MAINTENANCE_NOTICE: &str = "self=maintenance";
+
 /// Collects rate limit usage for heartbeats and distributes the registry's rate caps. Shared by the lease task and the
 /// data path.
 #[derive(Debug)]
@@ -51,6 +54,9 @@ pub struct UsageReporter {
     /// When the last heartbeat was built. Never locked on the request path.
     reported_at: Mutex<Instant>,
     cap: watch::Sender<Option<f64>>,
+    /// Whether an operator has put the workload into maintenance.
+    #[doc(hidden)]
+    pub maintenance: watch::Sender<bool>,
     /// Counters for inbound rate limits.
     limits: RequestLimitCounters,
     /// Counters of the rate limit service, whose clients must not fill the table of inbound limits.
@@ -79,6 +85,7 @@ impl Default for UsageReporter {
             due,
             reported_at: Mutex::new(clock::now()),
             cap: watch::Sender::new(None),
+            maintenance: watch::Sender::new(false),
             limits: RequestLimitCounters::default(),
             service_limits: RequestLimitCounters::default(),
             dry_run_limits: RequestLimitCounters::default(),
@@ -300,6 +307,9 @@ impl UsageReporter {
     pub fn apply_caps(&self, response: &pb::Heartbeat) {
         self.outcomes.apply_response(response);
         self.diversions.apply_response(response);
+        let is_on = response.ejected.iter().any(|entry| entry == MAINTENANCE_NOTICE);
+        self.maintenance
+            .send_if_modified(|was_on| std::mem::replace(was_on, is_on) != is_on);
         let read = |cap: f64| (cap > 0.0).then_some(cap);
         self.cap.send_replace(read(response.cap));
         for limit in &response.limits {

@@ -11,7 +11,7 @@ use mesh::{
         own_address::{ADDRESS_LOST_LABEL, AddressMonitor, OwnAddress},
     },
     rules::personal_data,
-    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
+    runtime::{ExitPolicy, Shutdown, TaskSupervisor, handover::HANDOVER},
     subscribe::{EndpointIds, LeaseHolder},
 };
 use proto::registry::v1 as pb;
@@ -147,12 +147,15 @@ pub(crate) struct LocalState {
     pub(crate) is_draining: bool,
     /// Whether the proxy is about to close its inbound listener.
     pub(crate) is_stopping: bool,
+    /// Whether it is stopping, but still accepts clients that have no other endpoint.
+    pub(crate) is_lingering: bool,
 }
 
 /// Combines the proxy's own knowledge and the pod's readiness into an endpoint state. Draining takes precedence because
 /// it is deliberate. A terminating pod always drains, but as with kube-proxy it remains the last resort while it serves.
 pub(crate) fn derive_endpoint_state(local: LocalState, pod: Option<PodReadiness>) -> EndpointState {
     match pod {
+        _ if local.is_lingering && local.is_healthy && !local.is_draining => EndpointState::Serving,
         _ if local.is_stopping => EndpointState::Draining,
         Some(PodReadiness::Terminating) => EndpointState::Draining,
         Some(PodReadiness::ServingWhileTerminating | PodReadiness::ReadyWhileTerminating) => EndpointState::Serving,
@@ -178,6 +181,7 @@ pub(crate) fn spawn_state_reporter(
                 is_healthy: *healthy.borrow_and_update(),
                 is_draining: *draining.borrow_and_update(),
                 is_stopping,
+                is_lingering: is_stopping && HANDOVER.is_enabled(),
             });
             tokio::select! {
                 () = stop.triggered() => return,
@@ -198,7 +202,7 @@ mod tests {
         let local = LocalState {
             is_healthy,
             is_draining,
-            is_stopping: false,
+            ..LocalState::default()
         };
         derive_endpoint_state(local, pod)
     }

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use mesh::{
     ops::MetricsRegistry,
-    runtime::{DrainTracker, Readiness, Shutdown, TaskSupervisor},
+    runtime::{
+        DrainTracker, Readiness, Shutdown, TaskSupervisor,
+        handover::{self, HANDOVER},
+    },
     subscribe::{LeaseAttachment, Subscription},
 };
 use tokio::sync::watch;
@@ -109,6 +112,12 @@ impl Running {
         command: Vec<String>,
         environment: &[(&str, String)],
     ) -> Result<ProxyExit, Error> {
+        if HANDOVER.successor.is_triggered() {
+            let program = command.into_iter().next().unwrap_or_default();
+            let application = ApplicationProcess::inherit().map_err(|source| Error::Application { program, source })?;
+            return self.wait_and_shut_down(Some(application), std::future::pending()).await;
+        }
+
         tokio::select! {
             () = self.ready.wait() => {}
             () = tokio::time::sleep(VIEW_WAIT) => {}
@@ -164,9 +173,18 @@ impl Running {
             () = self.tasks.shutdown().triggered() => None,
             code = wait_for_application(&mut application) => Some(code),
             () = gone => Some(0),
+            () = HANDOVER.replaced.triggered() => None,
         };
+        if HANDOVER.replaced.is_triggered() {
+            return Ok(Box::pin(self.finish_replaced(application)).await);
+        }
+
         let drain = self.settings.current().drain;
-        self.drainer.start_draining();
+        let lingers = HANDOVER.is_enabled() && ended.is_none() && !self.tasks.shutdown().is_triggered();
+        let _unready = self.ready.hold("draining");
+        if !lingers {
+            self.drainer.set(true);
+        }
         match ended {
             // The application no longer responds, so skip the drain delay.
             Some(code) => info!(code, "application ended"),
@@ -175,7 +193,15 @@ impl Running {
             }
             None => {}
         }
-        let deadline = ended.map_or(drain.deadline, |_| Duration::ZERO);
+        let mut deadline = ended.map_or(drain.deadline, |_| Duration::ZERO);
+        if lingers {
+            let mut drains = vec![&self.inbound_side.drain];
+            // The streams of a child end with it.
+            drains.extend(application.is_none().then_some(&self.outbound_side.drain));
+            deadline = Box::pin(handover::linger(&drains, deadline)).await;
+            self.drainer.set(true);
+        }
+
         self.inbound_side.close(deadline).await;
         // The application may make requests while it exits, so the outbound listener closes after it.
         let code = match (&mut application, ended) {
@@ -187,6 +213,26 @@ impl Running {
         self.tasks.shutdown().trigger();
         self.tasks.join(JOIN_DEADLINE).await?;
         Ok(ended.map_or(ProxyExit::Stopped(code), ProxyExit::Application))
+    }
+
+    /// Finishes the connections, and leaves the lease alone. The new process stops the application, but only the
+    /// application's parent can get its exit code.
+    async fn finish_replaced(self, application: Option<ApplicationProcess>) -> ProxyExit {
+        let (stop, tasks) = (self.shutdown.clone(), self.tasks.clone());
+        let draining = async move {
+            let drains = [&self.inbound_side.drain, &self.outbound_side.drain];
+            let deadline = self.settings.current().drain.deadline;
+            handover::finish_replaced(&drains, &self.tasks, &self.shutdown, deadline).await;
+            // A failed task is logged, and no reason to end the application.
+            let _ = self.tasks.join(JOIN_DEADLINE).await;
+            drop(self);
+        };
+        let waiting = async {
+            let code = application.filter(ApplicationProcess::is_child)?.wait().await;
+            tasks.shutdown().trigger();
+            (!stop.is_triggered()).then_some(ProxyExit::Application(code))
+        };
+        tokio::join!(draining, waiting).1.unwrap_or(ProxyExit::Stopped(None))
     }
 }
 

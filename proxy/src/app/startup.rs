@@ -3,11 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Router,
-    routing::{get, post},
-};
-use http::StatusCode;
+use axum::{Router, routing::get};
 use mesh::{
     admin,
     identity::LocalIdentity,
@@ -177,21 +173,10 @@ impl WorkloadRuntime {
         }
     }
 
-    /// The admin endpoints that a proxy and an ingress have in common. `POST /drain` is for a preStop hook: it calls
-    /// `start_draining`, but requests are still served until a signal arrives.
-    pub(crate) fn admin_routes(
-        &self,
-        index: &'static str,
-        outbound: &OutboundProxy,
-        start_draining: impl Fn() + Clone + Send + Sync + 'static,
-    ) -> Router {
-        let handle_drain = async move || {
-            start_draining();
-            (StatusCode::ACCEPTED, "draining\n")
-        };
+    /// The admin endpoints that a proxy and an ingress have in common.
+    pub(crate) fn admin_routes(&self, index: &'static str, outbound: &OutboundProxy) -> Router {
         Router::new()
             .route("/", get(index))
-            .route("/drain", post(handle_drain))
             .merge(admin::readiness_routes(self.ready.clone()))
             .merge(admin::metrics_routes(self.metrics.clone()))
             .merge(admin::view_routes(self.views.clone()))

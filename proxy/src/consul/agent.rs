@@ -13,9 +13,10 @@ use futures_util::FutureExt;
 use mesh::{
     consul::CheckStatus,
     model::Timestamp,
-    runtime::{ExitPolicy, TaskSupervisor, clock},
+    runtime::{ExitPolicy, TaskSupervisor, clock, handover::carry_state},
 };
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -39,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const PENDING_MAX: usize = 32;
 
 /// A call of `agent/service/register`.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RegistrationRequest {
     pub(super) registration: Registration,
     pub(super) checks: Vec<CheckDefinition>,
@@ -89,6 +90,19 @@ impl ConsulAgent {
             proxy_ports,
             started: clock::now(),
         })
+    }
+
+    /// Keeps the registrations over hot restarts, including those that are not saved yet.
+    pub(super) fn carry_over(self: &Arc<Self>) {
+        let (old, new) = (Arc::clone(self), Arc::clone(self));
+        let export = move || (old.snapshot(), old.pending.lock().clone());
+        carry_state("consul-agent", export, move |(table, pending)| {
+            if let Err(error) = new.submit(|own| Ok(std::mem::replace(own, table))) {
+                warn!(%error, "cannot take over the Consul registrations");
+            }
+            *new.pending.lock() = pending;
+            new.has_unsaved_status.store(true, Ordering::Relaxed);
+        });
     }
 
     fn now(&self) -> Timestamp {

@@ -11,9 +11,13 @@ use mesh::{
     consul::LoopbackForwarder,
     model::{Endpoint, View},
     net::listen::{BoundedAcceptor, listen_tcp},
-    runtime::{ExitPolicy, Shutdown},
+    runtime::{
+        ExitPolicy, Shutdown,
+        handover::{HANDOVER, carry_state},
+    },
 };
 use parking_lot::Mutex;
+use tracing::warn;
 
 use super::ConsulDeps;
 
@@ -54,20 +58,37 @@ pub(super) struct LoopbackListeners {
 }
 
 impl LoopbackListeners {
-    pub(super) fn new(deps: &ConsulDeps, connections_max: usize) -> Self {
-        Self {
+    /// Clients keep the addresses that they were given, so the ports survive a hot restart.
+    pub(super) fn new(deps: &ConsulDeps, connections_max: usize) -> Arc<Self> {
+        let listeners = Arc::new(Self {
             listeners: Mutex::default(),
             connections_max,
             deps: deps.clone(),
-        }
+        });
+        let (old, new) = (Arc::clone(&listeners), Arc::clone(&listeners));
+        let export = move || -> Vec<_> {
+            let open = old.listeners.lock();
+            open.iter()
+                .map(|(target, it)| (*target, Arc::clone(&it.endpoint), it.address.port()))
+                .collect()
+        };
+        carry_state("consul-loopback", export, move |open| {
+            for (target, endpoint, port) in open {
+                if let Err(error) = new.open(target, &endpoint, port) {
+                    warn!(%error, "cannot take over a loopback port");
+                }
+            }
+        });
+        listeners
     }
-}
 
-impl LoopbackForwarder for LoopbackListeners {
-    fn forward(&self, target: SocketAddr, endpoint: &Arc<Endpoint>) -> io::Result<SocketAddr> {
+    fn open(&self, target: SocketAddr, endpoint: &Arc<Endpoint>, port: u16) -> io::Result<SocketAddr> {
         let (deps, mut listeners) = (&self.deps, self.listeners.lock());
         if let Some(listener) = listeners.get(&target) {
             return Ok(listener.address);
+        }
+        if HANDOVER.replaced.is_triggered() {
+            return Err(io::Error::other("the proxy has restarted; try again"));
         }
         // Obsolete ports stay open as long as possible, so that a client with an old result reaches no other service.
         if listeners.len() >= LISTENERS_MAX {
@@ -79,7 +100,7 @@ impl LoopbackForwarder for LoopbackListeners {
                 "{LISTENERS_MAX} are open; use traffic capture and consul.addresses = \"virtual\""
             )));
         }
-        let socket = listen_tcp((Ipv4Addr::LOCALHOST, 0).into()).map_err(io::Error::other)?;
+        let socket = listen_tcp((Ipv4Addr::LOCALHOST, port).into()).map_err(io::Error::other)?;
         let (address, stop) = (socket.local_addr()?, deps.tasks.shutdown().child());
         let mut acceptor = BoundedAcceptor::new(socket, "consul-loopback", self.connections_max, &deps.metrics);
         let (outbound, stopped) = (deps.outbound.clone(), stop.clone());
@@ -97,5 +118,11 @@ impl LoopbackForwarder for LoopbackListeners {
             },
         );
         Ok(address)
+    }
+}
+
+impl LoopbackForwarder for LoopbackListeners {
+    fn forward(&self, target: SocketAddr, endpoint: &Arc<Endpoint>) -> io::Result<SocketAddr> {
+        self.open(target, endpoint, 0)
     }
 }

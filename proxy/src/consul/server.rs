@@ -3,27 +3,28 @@
 
 use std::{
     convert::Infallible,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     pin::pin,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority};
-use http_body_util::Full;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts, uri::Authority};
+use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mesh::{
     net::{
+        http_client::send_http1,
         listen::{AcceptedConnection, BoundedAcceptor},
         pending_handshakes::HandshakeLimits,
     },
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, clock},
+    runtime::{ExitPolicy, clock, handover::HANDOVER},
 };
 use tokio::{
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
     sync::{Notify, oneshot},
     time::timeout,
 };
@@ -133,6 +134,8 @@ impl ApiListener {
 
     async fn serve_connection(self: Arc<Self>, accepted: AcceptedConnection, location: ClientLocation) {
         let AcceptedConnection { stream, mut slot, .. } = accepted;
+        let Ok(address) = stream.local_addr() else { return };
+        let _client = HANDOVER.local_clients.guard();
         let authorized = Arc::new(Notify::new());
         let notify = Arc::clone(&authorized);
         let service = service_fn(move |request: Request<Incoming>| {
@@ -143,10 +146,16 @@ impl ApiListener {
             let server = Arc::clone(&self);
             async move {
                 let result = match access {
-                    Ok(access) => server.handle(request, access).await,
+                    Ok(access) => Box::pin(server.respond(request, access, address)).await,
                     Err(error) => Err(error),
                 };
-                Ok::<_, Infallible>(server.build_response(result))
+                let mut response = result.unwrap_or_else(|error| server.build_response(Err(error)));
+                if HANDOVER.replaced.is_triggered() {
+                    response
+                        .headers_mut()
+                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response)
             }
         });
         let mut builder = http1::Builder::new();
@@ -164,10 +173,34 @@ impl ApiListener {
         }
     }
 
-    async fn handle(&self, request: Request<Incoming>, access: ApiAccess) -> QueryResult {
+    /// After a hot restart only the new process, at `address`, can register or open ports. So it gets the requests of
+    /// local clients, also those in progress: all of them can be repeated.
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+        access: ApiAccess,
+        address: SocketAddr,
+    ) -> ApiResult<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
+        if access == ApiAccess::ReadOnly {
+            return Ok(self.build_response(self.handle(&head, Bytes::new(), access).await));
+        }
+        let body = timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX)).await;
+        let incomplete = || ApiError::invalid("request body", "is incomplete or larger than 64 KiB");
+        let body = body.ok().flatten().ok_or_else(incomplete)?.to_bytes();
+
+        tokio::select! {
+            biased; // A change that ends after the handover has not reached the new process.
+            () = HANDOVER.replaced.triggered() => {}
+            result = self.handle(&head, body.clone(), access) => return Ok(self.build_response(result)),
+        }
+        let forwarded = Box::pin(forward_request(Request::from_parts(head, Full::new(body)), address)).await;
+        forwarded.map_err(|error| ApiError::Unavailable(format!("the proxy has restarted: {error}; try again")))
+    }
+
+    async fn handle(&self, head: &Parts, body: Bytes, access: ApiAccess) -> QueryResult {
         let route = percent_decode(head.uri.path().strip_prefix("/v1/").ok_or(ApiError::NotImplemented)?)?;
-        let params = parse_params(&head)?;
+        let params = parse_params(head)?;
         let Some(write) = WriteRoute::parse(&route) else {
             if head.method != Method::GET {
                 return Err(ApiError::NotImplemented);
@@ -182,13 +215,6 @@ impl ApiListener {
         if head.method != Method::PUT {
             return Err(ApiError::Method("PUT"));
         }
-        let body = timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX))
-            .await
-            .ok()
-            .flatten();
-        let body = body
-            .ok_or_else(|| ApiError::invalid("request body", "is incomplete or larger than 64 KiB"))?
-            .to_bytes();
         // A task finishes the write even if the client disconnects.
         let (api, (sender, written)) = (Arc::clone(&self.api), oneshot::channel());
         let tasks = &self.api.agent.tasks;
@@ -227,7 +253,16 @@ impl ApiListener {
     }
 }
 
-fn parse_params(head: &http::request::Parts) -> ApiResult<QueryParams> {
+async fn forward_request(request: Request<Full<Bytes>>, to: SocketAddr) -> std::io::Result<Response<Full<Bytes>>> {
+    let read = |response: Response<Incoming>| async {
+        let (head, body) = response.into_parts();
+        hyper::Result::Ok(Response::from_parts(head, Full::new(body.collect().await?.to_bytes())))
+    };
+    let stream = TcpStream::connect(to).await?;
+    send_http1(stream, request, read).await.map_err(std::io::Error::other)
+}
+
+fn parse_params(head: &Parts) -> ApiResult<QueryParams> {
     let mut params = QueryParams::parse(head.uri.query().unwrap_or_default())?;
     for (key, name) in [("ns", "x-consul-namespace"), ("partition", "x-consul-partition")] {
         if let Some(value) = head.headers.get(name) {

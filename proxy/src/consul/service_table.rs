@@ -72,7 +72,7 @@ pub(super) struct AgentService {
 }
 
 /// What registering a service again does with the checks that it does not list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum UnlistedChecks {
     Keep,
     Remove,

@@ -187,7 +187,7 @@ fn build_watcher(world: &mut ProxyTestMesh) -> QueryWatcher {
         failover: false,
         dns_forward: Vec::new(),
         pods: deps.pods.clone(),
-        loopback: Arc::new(LoopbackListeners::new(&deps, 1)),
+        loopback: LoopbackListeners::new(&deps, 1),
     };
     QueryWatcher::new(directory, deps.demand, 10, 1, &deps.metrics)
 }

@@ -9,8 +9,11 @@ use mesh::{
     edge::{CompiledGateway, EdgePort, PortProtocol},
     model::{EndpointState, Labels},
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
-    subscribe::{LeaseAttachment, TrafficSource},
+    runtime::{
+        ExitPolicy, Readiness, Shutdown, TaskSupervisor,
+        handover::{self, HANDOVER},
+    },
+    subscribe::{LeaseAttachment, TrafficSource, prepare_takeover},
 };
 
 use super::{
@@ -20,6 +23,7 @@ use super::{
     filter::EdgeFilter,
     health::EdgeHealth,
     listeners::start_listeners,
+    maintenance::persist_maintenance,
     routes::GatewayUpdater,
     state::{EdgeState, PublishedGateway},
 };
@@ -33,7 +37,7 @@ use crate::{
     error::Error,
     http::memory::MemoryBudget,
     outbound::OutboundProxy,
-    pages::ProxyAdminListeners,
+    pages::{DrainSignal, ProxyAdminListeners},
 };
 
 const INDEX_PAGE: &str = "\
@@ -47,6 +51,7 @@ const INDEX_PAGE: &str = "\
 
 POST /access-log?mode=all    log each request (off, errors, all)
 POST /drain                  fail /ready and /healthz before a stop
+DELETE /drain                undo that
 ";
 
 /// Handle to a running ingress.
@@ -55,6 +60,7 @@ pub struct RunningIngress {
     pub pages: SocketAddr,
     state: Arc<EdgeState>,
     health: EdgeHealth,
+    drainer: DrainSignal,
     attachment: LeaseAttachment,
     drain: DrainConfig,
     shutdown: Shutdown,
@@ -103,6 +109,7 @@ async fn start_components(
         .report_unrouted_as(config.selector().local_reply_service());
     let state = Arc::new(build_edge_state(&config, runtime, &health));
     let runtime = &state.runtime;
+    persist_maintenance(runtime, &config.proxy.data_dir);
     health.follow(&state);
     let open_ports = Arc::clone(&health.open_ports);
     let (protected, demand) = (Arc::clone(&state), &config.proxy.outbound.demand);
@@ -118,16 +125,21 @@ async fn start_components(
         updater.follow(&served.gateway).await;
     });
     let attachment = register_ingress(&config, runtime);
-    let (pages, drained) = (listeners.pages, health.clone());
+    let (pages, drainer) = (listeners.pages, health.build_drain_signal());
     let routes = runtime
-        .admin_routes(INDEX_PAGE, &state.outbound, move || drained.start_draining())
+        .admin_routes(INDEX_PAGE, &state.outbound)
+        .merge(drainer.routes(shutdown.clone()))
         .merge(health.routes())
         .merge(admin::config_routes(config.describe()));
     listeners.serve(routes, tasks);
+
+    let (contact, checked) = (runtime.subscription.connectivity(), health.clone());
+    prepare_takeover(&attachment, contact, move || checked.list_pending()).await;
     Ok(RunningIngress {
         pages,
         state,
         health,
+        drainer,
         attachment,
         drain: config.proxy.drain,
         shutdown,
@@ -197,13 +209,26 @@ impl RunningIngress {
     /// Fails if a critical task exited unexpectedly.
     pub async fn finish(&self) -> Result<(), Error> {
         let tasks = &self.state.runtime.tasks;
-        let is_requested = tasks.shutdown().run_until_triggered(self.shutdown.triggered()).await;
+        let (drains, mut deadline) = ([&self.state.clients.drain], self.drain.deadline);
+        let is_requested = tokio::select! {
+            () = self.shutdown.triggered() => true,
+            () = tasks.shutdown().triggered() => false,
+            () = HANDOVER.replaced.triggered() => {
+                handover::finish_replaced(&drains, tasks, &self.shutdown, deadline).await;
+                return Ok(tasks.join(JOIN_DEADLINE).await?);
+            }
+        };
+
         let was_ready = self.health.ready.pending().is_empty();
-        self.health.start_draining();
-        if is_requested.is_some() && was_ready {
+        self.drainer.set(true);
+        if is_requested && was_ready {
             tokio::time::sleep(self.drain.delay).await;
         }
-        self.state.clients.close(self.drain.deadline).await;
+        if is_requested {
+            deadline = handover::linger(&drains, deadline).await;
+        }
+
+        self.state.clients.close(deadline).await;
         self.attachment.detach().await;
         tasks.shutdown().trigger();
         Ok(tasks.join(JOIN_DEADLINE).await?)

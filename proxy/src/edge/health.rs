@@ -11,10 +11,11 @@ use axum::{Router, http::StatusCode, routing::any};
 use mesh::{
     edge::EdgeListener,
     model::{Timestamp, View},
-    runtime::{Readiness, ReadinessGuard, clock},
+    runtime::{Readiness, clock},
 };
 
 use super::state::EdgeState;
+use crate::pages::DrainSignal;
 
 /// The ports of the Gateway that have a socket.
 pub(super) type OpenPorts = Arc<ArcSwap<Vec<u16>>>;
@@ -27,7 +28,6 @@ pub(super) struct EdgeHealth {
     pub(super) is_draining: Arc<AtomicBool>,
     /// Unset until the ingress has an identity.
     started: Arc<OnceLock<Arc<EdgeState>>>,
-    draining: Arc<OnceLock<ReadinessGuard>>,
 }
 
 impl EdgeHealth {
@@ -35,10 +35,20 @@ impl EdgeHealth {
         self.started.get_or_init(|| Arc::clone(state));
     }
 
-    /// Fails readiness and health from now on. Traffic keeps flowing.
-    pub(super) fn start_draining(&self) {
-        self.draining.get_or_init(|| self.ready.hold("draining"));
-        self.is_draining.store(true, Ordering::Relaxed);
+    pub(super) fn build_drain_signal(&self) -> DrainSignal {
+        let is_draining = Arc::clone(&self.is_draining);
+        DrainSignal::new(self.ready.clone(), move |on| is_draining.store(on, Ordering::Relaxed))
+    }
+
+    /// What keeps this process from serving clients.
+    pub(super) fn list_pending(&self) -> Vec<&'static str> {
+        let has_none = |state: &&Arc<EdgeState>| self.count_serving_listeners(state, clock::wall()) == 0;
+        let listener = self
+            .started
+            .get()
+            .filter(has_none)
+            .map(|_| "a listener with its port and certificate");
+        self.ready.pending().into_iter().chain(listener).collect()
     }
 
     /// Counts the listeners on open ports that can serve clients. Redirects to an HTTPS listener that cannot are no use.
@@ -69,6 +79,7 @@ impl EdgeHealth {
             &state.runtime.views.load(),
             now,
         );
+        let failure = failure.or(state.runtime.usage.maintenance.borrow().then_some("maintenance"));
         // Backends refuse an ingress whose own certificate is expired or revoked.
         failure.or((!state.runtime.identity.is_usable(now)).then_some("no identity"))
     }

@@ -18,7 +18,7 @@ use std::{
 
 use mesh::{
     net::listen::{BoundedAcceptor, ListenError, listen_tcp},
-    runtime::{ExitPolicy, ReadinessGuard, Shutdown},
+    runtime::{ExitPolicy, ReadinessGuard, Shutdown, handover::HANDOVER},
 };
 use tracing::{info, warn};
 
@@ -96,8 +96,9 @@ impl PortManager {
             }
             wanted.contains(port)
         });
+        let may_open = !self.context.state.clients.accept.is_triggered() && !HANDOVER.replaced.is_triggered();
         for port in wanted {
-            if !self.open.contains_key(port) && !self.context.state.clients.accept.is_triggered() {
+            if !self.open.contains_key(port) && may_open {
                 self.open_port(*port);
             }
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mesh::runtime::handover;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -61,7 +62,7 @@ pub(super) async fn wait_until_reconfigured(shared: Arc<InboundState>, service: 
 pub(super) async fn wait_until_retired(shared: &InboundState, replaced: impl Future<Output = ()>) {
     let age = shared.settings.connection_age.mul_f64(1.0 - fastrand::f64() / 10.0);
     tokio::select! {
-        () = shared.accept.triggered() => {}
+        () = handover::wait_until_retired(&shared.accept) => {}
         () = tokio::time::sleep(age) => {}
         () = replaced => {}
     }

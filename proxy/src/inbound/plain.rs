@@ -94,7 +94,7 @@ pub(super) async fn serve_plaintext_connection(
             // Some clients connect long before sending a request; they must not delay shutdown.
             tokio::select! {
                 ready = stream.readable() => ready.map_err(InboundConnectionError::Tls)?,
-                () = shared.accept.triggered() => return Ok(()),
+                () = mesh::runtime::handover::wait_until_unused(&shared.accept) => return Ok(()),
             }
         }
         let origin = ConnectionAttributes {

@@ -9,7 +9,7 @@ use mesh::{
     net::nodes::RegistryNodes,
     ops::{MetricsRegistry, format_error_chain},
     renew::request_application_svid,
-    runtime::{ExponentialBackoff, ReadinessGuard, clock},
+    runtime::{ExponentialBackoff, ReadinessGuard, clock, handover::HANDOVER},
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -127,7 +127,8 @@ impl ApplicationSvidRenewer {
             return Ok(());
         };
         let (contents, access) = (files::render_files(credentials), self.config.access);
-        run_blocking(move || files::replace_files(&directory, &contents, access)).await
+        run_blocking(move || HANDOVER.write_in_turn(&directory, || files::replace_files(&directory, &contents, access)))
+            .await
     }
 }
 

@@ -10,7 +10,10 @@ use hyper::{body::Incoming, server::conn::http2};
 use mesh::{
     net::http_client::read_limited_body,
     ops::MetricsRegistry,
-    runtime::{HyperExecutor, TaskSupervisor},
+    runtime::{
+        HyperExecutor, TaskSupervisor,
+        handover::{SharedListener, inherit_unix_listener},
+    },
 };
 use tokio::{
     net::{UnixListener, UnixSocket, UnixStream},
@@ -44,6 +47,10 @@ type ResponseEncoder = fn(&ApplicationCredentials) -> Vec<u8>;
 /// Binds the socket. Replaces one that a stopped process left behind, but no live socket and no other file.
 pub(super) fn bind_socket(path: &Path, access: FileAccess) -> io::Result<UnixListener> {
     files::create_directory(path.parent().unwrap_or(path), access)?;
+    if let Some(listener) = inherit_unix_listener(path) {
+        fs::set_permissions(path, access.restrict(0o666))?;
+        return UnixListener::from_std(listener);
+    }
     if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket())
         && std::os::unix::net::UnixStream::connect(path).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
     {
@@ -66,11 +73,12 @@ pub(super) struct WorkloadApiServer {
 impl WorkloadApiServer {
     /// Serves until the proxy's tasks stop, which is after the application has.
     pub(super) async fn serve(self, listener: UnixListener) {
+        let mut listener = SharedListener::new(listener);
         let mut connections = FuturesUnordered::new();
         loop {
             let accepted = tokio::select! {
                 Some(()) = connections.next() => continue,
-                accepted = listener.accept() => accepted,
+                accepted = listener.receive(|it| async move { it.accept().await }) => accepted,
             };
             match accepted {
                 Ok(_) if connections.len() >= CONNECTIONS_MAX => self.count_refusal("too-many"),

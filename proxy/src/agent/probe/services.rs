@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use mesh::{
     model::ServiceName,
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, TaskSupervisor, clock},
+    runtime::{ExitPolicy, TaskSupervisor, clock, handover::HANDOVER},
 };
 use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
@@ -43,7 +43,8 @@ pub(crate) fn spawn_health_checks(
         metrics: metrics.clone(),
         tasks: tasks.clone(),
     };
-    tasks.spawn_until_shutdown("health", ExitPolicy::StopProcess, checks.run(services));
+    let checking = HANDOVER.run_until_replaced(Box::pin(checks.run(services)));
+    tasks.spawn_until_shutdown("health", ExitPolicy::StopProcess, checking);
     receiver
 }
 

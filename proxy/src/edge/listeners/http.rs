@@ -5,7 +5,10 @@ use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 use http::{Request, StatusCode, Version};
 use mesh::{
     net::close::reset_after_delivery,
-    runtime::{Shutdown, clock},
+    runtime::{
+        Shutdown, clock,
+        handover::{wait_until_retired, wait_until_unused},
+    },
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
@@ -153,7 +156,12 @@ impl HttpClient {
             let is_http2 = match negotiated {
                 Some(is_http2) => Ok(Some(is_http2)),
                 None => {
-                    let detect = self.retire.run_until_triggered(detect_http2_preface(&mut reader));
+                    let detect = async {
+                        tokio::select! {
+                            is_http2 = detect_http2_preface(&mut reader) => Some(is_http2),
+                            () = wait_until_unused(&self.retire) => None,
+                        }
+                    };
                     deadline.run(pin!(detect)).await
                 }
             };
@@ -190,7 +198,7 @@ impl HttpClient {
             .run(pin!(serve_http1_connection(
                 reader,
                 &mut writer,
-                self.retire.triggered(),
+                wait_until_retired(&self.retire),
                 self
             )))
             .await;
@@ -230,7 +238,8 @@ impl HttpClient {
             pool.submit(Http2RequestJob { client, request, reply });
         };
         let streams_max = state.config.streams_max;
-        let server = serve_http2_connection(io, windows, streams_max, &state.memory, go_away.triggered(), on_request);
+        let retire = wait_until_retired(go_away);
+        let server = serve_http2_connection(io, windows, streams_max, &state.memory, retire, on_request);
         let mut server = pin!(server);
         let mut ended = deadline.run(server.as_mut()).await;
         if let Err(missed) = ended {

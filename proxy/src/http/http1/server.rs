@@ -9,6 +9,7 @@ use std::{
 };
 
 use http::{HeaderValue, Method, StatusCode, Version, header::EXPECT, request, response};
+use mesh::runtime::handover::wait_for_last_request;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
@@ -38,17 +39,21 @@ where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
 {
-    let retire = std::pin::pin!(retire);
-    let mut retire = RarelyReady::new(retire);
-    let mut retired = false;
+    let (retire, is_retired) = (std::pin::pin!(retire), AtomicBool::new(false));
+    let expiry = std::pin::pin!(async {
+        retire.await;
+        is_retired.store(true, Ordering::Relaxed);
+        wait_for_last_request().await;
+    });
+    let (mut expiry, mut is_expired) = (RarelyReady::new(expiry), false);
     loop {
         let next = poll_fn(|cx| {
             if let Poll::Ready(request) = reader.poll_request(cx) {
                 return Poll::Ready(request);
             }
-            retired = retired || Pin::new(&mut retire).poll(cx).is_ready();
+            is_expired = is_expired || Pin::new(&mut expiry).poll(cx).is_ready();
             // When draining, close only between requests: a partially received request is still read and served.
-            if retired && reader.peek().is_empty() {
+            if is_expired && reader.peek().is_empty() {
                 Poll::Ready(Ok(None))
             } else {
                 Poll::Pending
@@ -86,7 +91,7 @@ where
             request: Http1RequestInfo {
                 version: parts.version,
                 method_is_head: parts.method == Method::HEAD,
-                keep_alive: keep_alive && !is_last && !retired,
+                keep_alive: keep_alive && !is_last && !is_retired.load(Ordering::Relaxed),
             },
             is_tunnel: parts.method == Method::CONNECT,
             expects_continue: Some(ContinueExpectation(&expects_continue)),

@@ -4,6 +4,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use http::uri::Authority;
+use mesh::runtime::handover::{wait_until_retired, wait_until_unused};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
 
@@ -72,10 +73,10 @@ where
     }
     let speaks_http2 = tokio::select! {
         speaks_http2 = http2::detect_http2_preface(&mut reader) => speaks_http2,
-        () = stop.triggered() => return ResponseOutcome::Complete,
+        () = wait_until_unused(&stop) => return ResponseOutcome::Complete,
     };
     if !speaks_http2 {
-        return http1::serve_http1_connection(&mut reader, &mut writer, stop.triggered(), &*client).await;
+        return http1::serve_http1_connection(&mut reader, &mut writer, wait_until_retired(&stop), &*client).await;
     }
     let on_request = |request, reply| {
         let job = OutboundRequestJob {
@@ -89,7 +90,7 @@ where
     let (windows, memory) = (FlowControlWindows::default(), &client.worker.local.shared.pool.memory);
     let io = reader.join_with_writer(writer.into_io());
     if let Err(error) =
-        http2::serve_http2_connection(io, windows, STREAMS_MAX, memory, stop.triggered(), on_request).await
+        http2::serve_http2_connection(io, windows, STREAMS_MAX, memory, wait_until_retired(&stop), on_request).await
     {
         debug!(%error, "application connection ended");
     }

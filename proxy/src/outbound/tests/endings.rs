@@ -240,7 +240,7 @@ async fn draining_workload_closes_connections_after_next_response() {
     let application = world.start_application("near").await;
     let workload = world.start_workload("ep-1", "pay.shop", "eu", application);
     world.publish_catalog_view();
-    workload.inbound.start_draining();
+    workload.inbound.set_draining(true);
     let get = "GET / HTTP/1.1\r\nHost: pay.shop\r\n\r\n";
     let response = crate::testing::send_raw_inbound(&world, "web", &workload, mesh::identity::ALPN_HTTP1, get).await;
     assert!(

@@ -327,6 +327,7 @@ impl AgentSession {
                 self.move_if_surplus();
                 Ok(agent_reply::Kind::Heartbeat(pb::Heartbeat {
                     nodes: self.changed_node_addresses(),
+                    ejected: self.list_own_conditions(),
                     diverted: self.exchange_diversions(&heartbeat),
                     outcomes: self.exchange_outcomes(&heartbeat),
                     ..self.record_usage(heartbeat)

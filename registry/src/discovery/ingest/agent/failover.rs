@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use mesh::{model::ServiceName, runtime::ExitPolicy, subscribe::OUTCOME_PORTS_MAX};
+use mesh::{
+    model::ServiceName,
+    runtime::ExitPolicy,
+    subscribe::{MAINTENANCE_NOTICE, OUTCOME_PORTS_MAX},
+};
 use proto::registry::v1 as pb;
 
 use super::AgentSession;
@@ -24,6 +28,13 @@ impl AgentSession {
         let reports = heartbeat.outcomes.iter().take(OUTCOME_PORTS_MAX);
         let pools = reports.filter_map(|report| context.replica.outcomes().exchange(&client, report, &mut is_allowed));
         pools.collect()
+    }
+
+    /// Tells a workload that it is in maintenance. An ingress has no endpoint that would show it.
+    pub(super) fn list_own_conditions(&self) -> Vec<String> {
+        let state = self.agents.context.replica.state();
+        let in_maintenance = self.workload_id().filter(|id| state.is_in_maintenance(id));
+        Vec::from_iter(in_maintenance.map(|_| MAINTENANCE_NOTICE.to_owned()))
     }
 
     /// Records a proxy's diversions, and returns those of its suspected endpoints that others have diverted.

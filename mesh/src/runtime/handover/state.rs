@@ -1,0 +1,57 @@
+//! Runtime state that a new process takes over. Other releases read it, so a value that changes its shape needs a new key.
+
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use tracing::warn;
+
+use super::phase::HANDOVER;
+
+pub type RuntimeState = std::collections::BTreeMap<String, Value>;
+
+struct CarriedValue {
+    key: &'static str,
+    export: Box<dyn Fn() -> Value + Send>,
+    import: Box<dyn Fn() + Send>,
+}
+
+/// Held while the callbacks run, so they must not call [`carry_state`].
+static CARRIED: Mutex<Vec<CarriedValue>> = Mutex::new(Vec::new());
+static INHERITED: Mutex<RuntimeState> = Mutex::new(RuntimeState::new());
+
+/// Carries a value over hot restarts. A successor calls `set` now, and with the final value just before it serves.
+pub fn carry_state<T: Serialize + DeserializeOwned>(
+    key: &'static str,
+    get: impl Fn() -> T + Send + 'static,
+    set: impl Fn(T) + Send + 'static,
+) {
+    if HANDOVER.is_enabled() {
+        let export = Box::new(move || serde_json::to_value(get()).unwrap_or_default());
+        let import = Box::new(move || inherited_state(key).map_or((), &set));
+        import();
+        CARRIED.lock().push(CarriedValue { key, export, import });
+    }
+}
+
+/// The predecessor's value for `key`.
+pub fn inherited_state<T: DeserializeOwned>(key: &str) -> Option<T> {
+    let value = serde_json::from_value(INHERITED.lock().get(key)?.clone());
+    value
+        .inspect_err(|error| warn!(key, %error, "cannot read the state of the previous process"))
+        .ok()
+}
+
+pub fn export_state() -> RuntimeState {
+    let carried = CARRIED.lock();
+    carried.iter().map(|it| (it.key.to_owned(), (it.export)())).collect()
+}
+
+pub fn import_state(state: RuntimeState) {
+    *INHERITED.lock() = state;
+    CARRIED.lock().iter().for_each(|value| (value.import)());
+}
+
+/// Releases what the callbacks hold.
+pub fn forget_state() {
+    CARRIED.lock().clear();
+}

@@ -1,0 +1,49 @@
+//! Decides when the new process of a hot restart is fit to serve: it lacks nothing that the old one has, and the registry
+//! does not refuse it. So a hot restart also works while the registry is down or the application is unhealthy.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{LeaseAttachment, RegistryConnectivity};
+use crate::runtime::handover::{HANDOVER, TakeoverStatus, carry_state, inherited_state};
+
+const UNMET_KEY: &str = "unmet-conditions";
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Longer than a leader election. A registry without a quorum never responds, and gets the registration later.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The last step of a daemon's start. `pending` lists what the daemon waits for. Only a successor waits here.
+pub async fn prepare_takeover(
+    attachment: &LeaseAttachment,
+    contact: Arc<RegistryConnectivity>,
+    pending: impl Fn() -> Vec<&'static str> + Clone + Send + Sync + 'static,
+) {
+    let registry = Arc::clone(&contact);
+    let list_unmet = move || -> Vec<String> {
+        let connection = (!registry.is_connected()).then_some("a connection to the registry");
+        // The lease is taken only after all else.
+        let unmet = pending().into_iter().filter(|condition| *condition != "registered");
+        unmet.chain(connection).map(str::to_owned).collect()
+    };
+    carry_state(UNMET_KEY, list_unmet.clone(), drop);
+    if !HANDOVER.successor.is_triggered() {
+        return;
+    }
+
+    let report = |status| drop(HANDOVER.status.send_replace(status));
+    let Some(excused) = inherited_state::<Vec<String>>(UNMET_KEY) else {
+        let reason = "the old process has not finished starting; try again, or stop and start it";
+        return report(TakeoverStatus::Failed(reason.to_owned()));
+    };
+    while let Some(unmet) = list_unmet().into_iter().find(|it| !excused.contains(it)) {
+        report(TakeoverStatus::WaitingFor(unmet));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+
+    HANDOVER.prepared.trigger();
+    if contact.is_connected()
+        && let Ok(Some(reason)) = tokio::time::timeout(REGISTRY_TIMEOUT, attachment.wait_for_rejection()).await
+    {
+        return report(TakeoverStatus::Failed(format!("the registry refused it: {reason}")));
+    }
+    report(TakeoverStatus::Ready);
+}
