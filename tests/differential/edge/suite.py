@@ -75,6 +75,7 @@ MATRIX_CHECKS: dict[str, ClientCheck] = {
     **{f"matrix-{name}": check for name, check in CLIENT_CHECKS.items()},
     "matrix-drain": change_checks.check_drain,
     "matrix-restart": change_checks.check_restart,
+    "matrix-hot-restart": change_checks.check_hot_restart,
     "matrix-invalid-certificates": certificate_checks.check_invalid_certificates,
 }
 # By the name of the program that each needs.

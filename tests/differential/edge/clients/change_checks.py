@@ -14,12 +14,11 @@ from differential.edge.clients.streams import OpenStreams
 from differential.edge.clients.target import TIMEOUT_SECONDS
 from differential.edge.lab import SHOP
 from differential.edge.objects import build_gateway_policy
-from differential.mesh import run_program, try_program, wait_until
+from differential.mesh import run_program, wait_until
 
 GRACE_SECONDS = 2
 # How long the ingress may take to notice that a route is gone.
 NOTICE_SECONDS = 2
-CURL_CONNECTION_REFUSED = 7
 
 
 def check_kept_connections(deployment: Deployment) -> None:
@@ -64,12 +63,21 @@ def check_restart(deployment: Deployment) -> None:
     clients = deployment.open_clients(deployment.ingress)
     streams = OpenStreams(deployment.feed, clients)
     old.process.terminate()
-    url = f"http://{SHOP}:{deployment.ingress.plain}/"
-    wait_until("the port closes", lambda: try_program("curl", "--disable", url).returncode == CURL_CONNECTION_REFUSED)
-    streams.expect_completion("after the ports closed")
+    wait_until("/healthz fails", lambda: deployment.fetch_health() == 503)
+    run_program("curl", "--disable", "--fail", f"http://{SHOP}:{deployment.ingress.plain}/")
+    streams.expect_completion("after SIGTERM")
     expect("exit code of the ingress", old.process.wait(TIMEOUT_SECONDS), 0)
     deployment.start_ingress()
     expect_same_as_direct(deployment, clients)
+
+
+def check_hot_restart(deployment: Deployment) -> None:
+    ingress = deployment.start_ingress()
+    clients = deployment.open_clients(deployment.ingress)
+    streams = OpenStreams(deployment.feed, clients)
+    run_program(deployment.lab.isthmus, "hot-restart", ingress.pid)
+    expect_same_as_direct(deployment, clients)
+    streams.expect_completion("after a hot restart")
 
 
 def check_replacement(deployment: Deployment) -> None:

@@ -1,0 +1,1 @@
+"""Restarts of the daemons on a machine, as their clients see them."""

@@ -1,0 +1,41 @@
+"""Tests that upgrading, reconfiguring and stopping a daemon refuses no connection and loses no request."""
+
+import argparse
+from functools import partial
+
+from differential.checks import Groups, add_check_arguments, run_checks
+from differential.edge.lab import define_hosts
+from differential.restarts import processes, state, systemd, under_load
+from differential.restarts.site import Site
+
+
+def build_groups(upgrades: int) -> Groups[Site]:
+    return {
+        "default": {
+            "upgrades": partial(under_load.check_upgrades, count=upgrades),
+            "stops": under_load.check_stops,
+            "maintenance": state.check_maintenance,
+            "failures": processes.check_failures,
+            "reconfiguration": state.check_reconfiguration,
+            "drain": state.check_drain,
+            "haproxy": partial(under_load.check_haproxy, count=upgrades),
+        },
+        "more": {
+            "application": processes.check_application,
+            "stop-after-upgrades": under_load.check_stop_after_upgrades,
+            "local-apis": state.check_local_apis,
+            "kill": processes.check_kill,
+        },
+        "timeouts": {"never-ready": processes.check_never_ready, "hang": processes.check_hang},
+        "systemd": {"units": systemd.check_units},
+    }
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--upgrades", type=int, default=2, help="upgrades of each daemon (default: %(default)s)")
+    add_check_arguments(parser, build_groups(0))
+
+
+def run(args: argparse.Namespace) -> int:
+    define_hosts(args.directory)
+    return run_checks(args, build_groups(args.upgrades), Site)
