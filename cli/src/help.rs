@@ -11,7 +11,10 @@ const COMMON_COMMANDS: &str = "demo up run install apply peer export status top 
 /// one group.
 pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("Local", "demo up run ingress"),
-    ("Kubernetes", "install check inject coredns kind"),
+    (
+        "Kubernetes",
+        "install check inject coredns kind controller shared-proxy cni",
+    ),
     ("Object", "apply get describe diff delete lint migrate history rollback"),
     ("Service", "services endpoints resolve rollout tenants"),
     ("Multi-Region", "peer export unexport exports what-if drill evacuate"),
@@ -23,7 +26,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ),
     (
         "Daemon",
-        "init registry gateway proxy controller shared-proxy egress-gateway cni capture reload hot-restart drain",
+        "init registry gateway proxy egress-gateway capture reload hot-restart drain",
     ),
     ("Other", "version completion"),
 ];
