@@ -36,6 +36,7 @@ use crate::{
         environment::NodeEnvironment,
         lifecycle::{
             ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
+            salvage_lone_node,
         },
         metrics::RegistryMetrics,
     },
@@ -87,21 +88,27 @@ async fn start_node(
     let record = load_metadata_or_join(&config, &disk, join).await?;
     config.trust_domain = record.trust_domain.clone();
     let start = |record, check| Box::pin(try_start(config.clone(), record, machine.clone(), check));
-    let running = match disk
-        .read_member()
-        .filter(|it| it.metadata.node == record.node && !it.others.is_empty())
-    {
-        None => start(record, ReplicaCheck::Readable).await?,
-        Some(member) => match start(record.clone(), ReplicaCheck::Complete).await {
-            Err(RegistryNodeError::Replica(error)) if error.is_damage() => {
-                warn!(%error, "this node's replica is damaged; asking the other nodes to replace it");
-                let replaced = Box::pin(replace_damaged_member(&config, member)).await.inspect_err(|_| {
-warn!("not replaced; start the other nodes. If no majority of them is left, restore a snapshot, or delete identity/member.json to start with what this node has, which can lose writes");
-})?;
-                start(replaced, ReplicaCheck::Readable).await?
-            }
-            started => started?,
-        },
+    let member = disk.read_member();
+    let member = member.filter(|it| it.metadata.node == record.node && !it.others.is_empty());
+    let check = member
+        .as_ref()
+        .map_or(ReplicaCheck::Readable, |_| ReplicaCheck::Complete);
+    let running = match start(record.clone(), check).await {
+        Err(RegistryNodeError::Replica(error)) if error.is_damage() => {
+            let Some(member) = member else {
+                salvage_lone_node(&config);
+                return Err(error.into());
+            };
+            warn!(
+                %error,
+                "asking the other nodes to replace this one. If no majority of them can be started, keep all data \
+                 directories, and restore what `isthmus --local registry snapshot save` gets from the most recent node"
+            );
+            let replacing = stop.run_until_triggered(Box::pin(replace_damaged_member(&config, member)));
+            let replaced = replacing.await.ok_or(error)??;
+            start(replaced, ReplicaCheck::Readable).await?
+        }
+        started => started?,
     };
     if let Some(signer) = signer {
         signer.start(&running.context);
@@ -162,6 +169,9 @@ async fn assemble_node(
     };
     let replica = RaftReplica::open_checked(seams, settings, check, hub.clone(), &metrics, &tasks).await?;
     refresh_identity_from_catalog(&config, &identity, certificate_kind, &replica, &disk)?;
+    if let (Some(damage), ReplicaCheck::Complete) = (replica.compare_with_members().await?, check) {
+        return Err(damage.into());
+    }
 
     let bound = BoundListeners::bind(&config)?;
     let views = hub.local_views(&tasks);

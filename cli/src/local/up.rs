@@ -14,6 +14,7 @@ use mesh::{
     runtime::{Readiness, Shutdown},
 };
 use serde::Serialize;
+use tracing::warn;
 
 use crate::{
     args::UpArgs,
@@ -70,8 +71,8 @@ pub(crate) async fn run(args: &UpArgs, printer: OutputPrinter) -> CliResult {
 
 /// Initializes the region unless it already exists.
 async fn init_region(region: &LocalRegion, config: &registry::Config) -> CliResult {
-    // `node.json` is written last, so without it the node has never run.
-    if config.data_dir.join("node.json").exists() {
+    // `node.json` is written last, so without it or its copy the node has never run.
+    if config.data_dir.join("node.json").exists() || config.data_dir.join("identity/member.json").exists() {
         return Ok(());
     }
     if config.data_dir == region.dir.join("registry") {
@@ -185,16 +186,17 @@ async fn serve_gateway(
     let failed = |error| CliError::new(CliExitCode::Failed, error).context("the gateway failed");
     let starting = async {
         registry.wait().await;
-        // A token is needed on first start, and after downtime longer than the certificate lifetime.
-        if let Some(file) = &config.identity.token_file {
-            let operator = load_credentials(&up.region.credentials())?;
-            let client =
-                RegistryAdminClient::dial(std::slice::from_ref(&up.registry), operator, ADMIN_CALL_TIMEOUT).await?;
-            let token = join_token(&client, system::NAMESPACE, SystemRole::Gateway.as_str()).await?;
-            save_token(file, &token)?;
-        }
+        // A token is needed on first start, and after long downtime. A full disk must not stop the other starts.
+        let token = match &config.identity.token_file {
+            Some(file) if file.exists() => renew_gateway_token(file, up).await,
+            Some(file) => renew_gateway_token(file, up).await.map(Ok)?,
+            None => Ok(()),
+        };
         let gateway = eastwest_gateway::start(config, stop.clone()).await.map_err(failed)?;
-        gateway.ready.wait().await;
+        match token {
+            Ok(()) => gateway.ready.wait().await,
+            Err(_) => warn!("no new token for the gateway; it registers once the registry accepts writes"),
+        }
         CliResult::Ok(gateway)
     };
     let gateway = tokio::select! {
@@ -205,7 +207,11 @@ async fn serve_gateway(
     gateway.finish().await.map_err(failed)
 }
 
-fn save_token(file: &Path, token: &str) -> CliResult {
+async fn renew_gateway_token(file: &Path, up: &StartupSummary) -> CliResult {
+    let operator = load_credentials(&up.region.credentials())?;
+    let client = RegistryAdminClient::dial(std::slice::from_ref(&up.registry), operator, ADMIN_CALL_TIMEOUT).await?;
+    let token = join_token(&client, system::NAMESPACE, SystemRole::Gateway.as_str()).await?;
+
     let (dir, name) = (file.parent().unwrap_or(file), file.file_name().unwrap_or_default());
-    write_private_file(dir, &name.to_string_lossy(), token).or_fail_with(format!("cannot write {}", file.display()))
+    write_private_file(dir, &name.to_string_lossy(), &token).or_fail_with(format!("cannot write {}", file.display()))
 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use mesh::{
     identity::SystemRole,
-    model::{ClusterId, Namespace, ServiceName},
+    model::{ClusterId, Cursor, Namespace, ServiceName},
     net::grpc::{CallAbortHandle, GrpcCaller},
     runtime::TaskSupervisor,
     subscribe::SIDECAR_SCOPE_HEADER,
@@ -43,6 +43,7 @@ use super::send_limit::LargeResponseLimiter;
 use crate::store::{
     catalog::CatalogState,
     legacy::ClientVersion,
+    raft::RaftReplica,
     watch::{WatchHub, WatchScope, WatchSubscriber},
 };
 
@@ -66,6 +67,7 @@ pub struct WatchService {
     tasks: TaskSupervisor,
     snapshot_limiter: LargeResponseLimiter,
     readers: Arc<SlowReaderMonitor>,
+    replica: Option<RaftReplica>,
 }
 
 impl WatchService {
@@ -80,10 +82,30 @@ impl WatchService {
     pub fn with_slow_reader_timeout(hub: Arc<WatchHub>, tasks: TaskSupervisor, slow_max: Duration) -> Self {
         Self {
             readers: SlowReaderMonitor::spawn(Arc::clone(&hub), &tasks, slow_max),
+            replica: None,
             hub,
             tasks,
             snapshot_limiter: LargeResponseLimiter::default(),
         }
+    }
+
+    pub(crate) fn with_replica(mut self, replica: RaftReplica) -> Self {
+        self.replica = Some(replica);
+        self
+    }
+
+    /// A subscriber that is ahead ends up taking this node's view, which is wrong if this node's disk went back.
+    fn check_not_behind(&self, held: Option<Cursor>) -> Result<(), Status> {
+        if let Some((held, position)) = held.zip(self.replica.as_ref().map(RaftReplica::position))
+            && position.age.is_none()
+            && held.incarnation == self.hub.state().incarnation()
+            && held.revision > position.revision
+        {
+            return Err(Status::unavailable(
+                "this node has not caught up since it started; use another node",
+            ));
+        }
+        Ok(())
     }
 
     async fn subscribe(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<WatchResponseBody, Status> {
@@ -97,6 +119,7 @@ impl WatchService {
         let Some(Kind::Start(start)) = start.and_then(|request| request.kind) else {
             return Err(Status::invalid_argument("the first message must be start"));
         };
+        self.check_not_behind(start.held.map(Into::into))?;
         let interest = start.interest.unwrap_or_default();
         let (sequence, wants_direct) = (interest.sequence, interest.direct_endpoints);
         let ignores_revocations = !interest.revocations;

@@ -28,6 +28,7 @@ use crate::{
         },
         rollout,
     },
+    store::{catalog::CatalogCommand, raft::RaftReplica},
 };
 
 /// Spawns the tasks that run for the node's lifetime.
@@ -69,6 +70,8 @@ pub(super) fn spawn_background_tasks(
     tasks.spawn("quotas", StopProcess, quotas);
     let pending = ready.hold("a leader, a vote and the region's catalog");
     let first_read = wait_until_serving(node()).map(move |()| drop(pending));
+    let replica = context.replica.clone();
+    let first_read = first_read.then(move |()| record_start(replica));
     let sharing = node();
     let sharing = async move { sharing.replica.broadcast_outcomes().await };
     spawn("outcomes", StopProcess, sharing.boxed());
@@ -78,6 +81,13 @@ pub(super) fn spawn_background_tasks(
     spawn("peers", StopProcess, listening.boxed());
     metrics.add_process_metrics();
     spawn("metrics-upkeep", Ignore, metrics.clone().run_upkeep().boxed());
+}
+
+/// Commits an entry, so that even an idle region recognizes a copy of this node's disk from before this start.
+async fn record_start(replica: RaftReplica) {
+    if replica.nodes().len() > 1 {
+        let _ = replica.propose(CatalogCommand::Noop).await; // any later entry has the same effect
+    }
 }
 
 /// Waits until this node is a voter and has completed a linearizable read of an initialized catalog.

@@ -85,9 +85,6 @@ pub(super) fn refresh_identity_from_catalog(
     }
     identity.replace_bundles(state.bundles().cloned());
     identity.replace_revocations(state.revocation_set());
-    if let Some(svid) = lifecycle::renew_svid_if_due(config, identity, &state)? {
-        svid.save(&disk.identity_dir())?;
-        identity.replace_svid(svid)?;
-    }
+    lifecycle::renew_node_svid(config, identity, &state);
     Ok(())
 }

@@ -179,7 +179,9 @@ fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, lease
         .add_service(applications.max_decoding_message_size(message_bytes))
         .add_service(pod_addresses.max_decoding_message_size(message_bytes))
         .add_service(admin)
-        .add_service(WatchService::new(Arc::clone(&context.hub), context.tasks.clone()))
+        .add_service(
+            WatchService::new(Arc::clone(&context.hub), context.tasks.clone()).with_replica(context.replica.clone()),
+        )
 }
 
 pub(super) async fn serve_dns(

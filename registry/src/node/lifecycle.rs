@@ -7,6 +7,7 @@ mod join;
 mod renew;
 mod restore;
 mod rotation;
+mod salvage;
 mod signing;
 
 use std::{
@@ -27,9 +28,10 @@ use mesh::{
     net::grpc::GrpcDialError,
     runtime::TaskError,
 };
-pub(crate) use renew::{CertificateRenewalTask, create_placeholder_identity, renew_svid_if_due};
+pub(crate) use renew::{CertificateRenewalTask, create_placeholder_identity, renew_node_svid};
 pub use restore::restore_node;
 pub(crate) use rotation::{CaRotationTask, next_rotation_action, read_rotation_snapshot};
+pub(crate) use salvage::salvage_lone_node;
 pub(crate) use signing::ConfiguredSigner;
 use thiserror::Error;
 

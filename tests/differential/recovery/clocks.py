@@ -1,12 +1,15 @@
 """Machines that are off or asleep while time passes, and clocks that jump."""
 
+import json
+import shutil
 import signal
 import time
 from collections.abc import Sequence
 
 from differential.checks import call, eventually, expect
+from differential.edge.objects import build_object
 from differential.mesh import Daemon
-from differential.recovery.fleet import DAY, HOUR, Fleet
+from differential.recovery.fleet import DAY, HOUR, Fleet, data_dir
 
 # Every process compares its certificate with its clock at least every 5 s.
 NOTICE_SECONDS = 7
@@ -69,6 +72,39 @@ def check_one_clock(fleet: Fleet, nodes: int) -> None:
             fleet.turn_off(fleet.web)
             fleet.turn_on(fleet.web)
             fleet.expect_service(when)
+
+
+def check_years_wrong(fleet: Fleet, nodes: int) -> None:
+    """The CA, a token and a temporary policy outlast a clock that is wrong for 30 s, also across a restart."""
+
+    def read_authority() -> object:
+        status = fleet.query("eu", "ca", "status")
+        return [status[key] for key in ("stage", "anchors", "issuing_ends_ms")]
+
+    fleet.start(nodes)
+    authority = read_authority()
+    token = fleet.cli("eu", "token", "--namespace", "shop", "--service-account", "web")
+    deny = {"action": "DENY", "rules": [{"to": [{"operation": {"paths": ["/admin"]}}]}]}
+    policy = build_object("security.istio.io/v1", "AuthorizationPolicy", "temporary", deny)
+    fleet.cli("eu", "apply", "--for", "2h", "-f", "-", stdin=json.dumps(policy))
+
+    for years in (11, 5, -11):
+        node, when = fleet.nodes[0], f"the clock was wrong by {years} years"
+        fleet.set_clock(node.name, years * 365 * DAY)
+        time.sleep(30 - NOTICE_SECONDS)
+        if years != 11:
+            fleet.restart(node)
+        time.sleep(NOTICE_SECONDS)
+        fleet.set_clock(node.name, 0)
+        expect_recovery(fleet, when)
+        expect(f"{when}: the CA", read_authority(), authority)
+        expect(f"{when}: the policy exists", "temporary" in fleet.cli("eu", "get", "authorizationpolicy"), True)
+
+    fleet.turn_off(fleet.web)
+    shutil.rmtree(data_dir(fleet.web))
+    fleet.web.config.with_suffix(".token").write_text(token)
+    fleet.turn_on(fleet.web)
+    fleet.expect_service("with the earlier token")
 
 
 def check_clock_reset(fleet: Fleet) -> None:

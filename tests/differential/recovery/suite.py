@@ -5,7 +5,7 @@ from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.mesh import require_tools, run_program
-from differential.recovery import clocks, expired, files, lockouts
+from differential.recovery import clocks, disks, expired, files, lockouts
 from differential.recovery.fleet import DAY, HOUR, Fleet, find_libfaketime
 
 AGENT_SAMPLE = [("identity/svid.pem", "truncated"), ("identity/bundles", "missing"), ("view", "empty")]
@@ -19,6 +19,8 @@ GROUPS: Groups[Fleet] = {
         "jump": partial(clocks.check_all_clocks, nodes=1, jumps=[2 * HOUR, -2 * HOUR]),
         "holiday": partial(clocks.check_off, nodes=1, periods=[14 * DAY]),
         "agent-sample": partial(files.check_agents, cases=AGENT_SAMPLE),
+        "full-disk": partial(disks.check_full_disk, nodes=1, restarts=2),
+        "zeroed-log": partial(disks.check_salvage, damage=disks.zero_end, kept=disks.TENANTS[:2]),
         "expired": expired.check_workload,
     },
     "files": {
@@ -27,7 +29,21 @@ GROUPS: Groups[Fleet] = {
         "agent-files": files.check_agents,
         "power-cut": files.check_power_cut,
     },
+    "disks": {
+        "older-majority": disks.check_older_majority,
+        "older-leader": partial(disks.check_older_disk, number=0),
+        "older-follower": partial(disks.check_older_disk, number=2),
+        "second-copy": disks.check_second_copy,
+        "flipped-byte": partial(
+            disks.check_salvage, damage=disks.flip_middle_byte, kept=disks.TENANTS[:2] + disks.TENANTS[3:]
+        ),
+        "full-disk-restarts": partial(disks.check_full_disk, nodes=1, restarts=20),
+        "full-disk-of-three": partial(disks.check_full_disk, nodes=3, restarts=2),
+        "full-disk-up": disks.check_full_local_region,
+    },
     "time": {
+        "years-wrong": partial(clocks.check_years_wrong, nodes=1),
+        "years-wrong-of-three": partial(clocks.check_years_wrong, nodes=3),
         "year": clocks.check_year,
         "off": partial(clocks.check_off, nodes=3, periods=[2 * HOUR, 64 * HOUR, 14 * DAY]),
         "peer-off": clocks.check_peer_off,

@@ -90,8 +90,8 @@ struct LeaseExpiryTask {
 impl LeaseExpiryTask {
     fn take_expired_orphans(&mut self) -> Vec<LeaseEpoch> {
         let (replica, times) = (&self.deps.replica, self.deps.times);
-        if replica.position().leader.is_none() {
-            // No agent can attach without a leader, so that time does not count.
+        if replica.position().leader.is_none() || replica.position().is_leader && !replica.has_disk_space() {
+            // No agent can attach without a leader that takes writes, so that time does not count.
             self.orphans = OrphanedLeases::default();
             return Vec::new();
         }
@@ -148,6 +148,9 @@ impl LeaseExpiryTask {
         let (replica, now) = (&self.deps.replica, clock::now());
         let overdue = now.saturating_duration_since(self.last_sweep) >= SWEEP_INTERVAL;
         if !replica.position().is_leader || !(overdue || sweep_is_due(&replica.state(), replica.clock().wall())) {
+            return;
+        }
+        if !replica.clock_guard().is_steady() {
             return;
         }
         self.last_sweep = now;

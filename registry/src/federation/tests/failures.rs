@@ -159,10 +159,16 @@ async fn root_rotation_does_not_interrupt_federation() {
         timing: pace,
         is_external_ca: false,
         last_logged: None,
+        root_due_since: None,
     };
     let stage = || eu.hub.state().rotation().map(|rotation| rotation.stage);
     rotator.tick().await.unwrap();
     assert_eq!(stage(), None, "nothing to do");
+    let in_eleven_years = rotator.clock.wall().plus(Duration::from_secs(11 * 365 * 86_400));
+    rotator.clock = WallClock::simulated(mesh::runtime::clock::now(), in_eleven_years);
+    rotator.tick().await.unwrap();
+    assert_eq!(stage(), None, "a root that has only just become due stays");
+    rotator.clock = WallClock::system();
     let old = eu.hub.state().authority().unwrap().clone();
     eu.commit_command(CatalogCommand::Rotate(Box::new(RotateStep::Order)));
     rotator.tick().await.unwrap();

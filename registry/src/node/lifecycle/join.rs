@@ -42,7 +42,7 @@ pub enum NodeJoinCredential {
 /// The secret to present, and how to reach and verify the region.
 struct JoinParams {
     secret: String,
-    /// A pod's token may be presented again. A node token works only once.
+    /// A pod's token or a member's certificate may be presented again. A node token works only once.
     is_secret_reusable: bool,
     region: RegionId,
     trust_domain: TrustDomain,
@@ -116,7 +116,7 @@ pub(crate) async fn replace_damaged_member(
     };
     let params = JoinParams {
         secret: old.chain_pem(),
-        is_secret_reusable: false,
+        is_secret_reusable: true,
         region: member.metadata.region,
         trust_domain: member.metadata.trust_domain,
         anchors: bundle.anchors().map(|der| der.to_vec()).collect(),

@@ -24,9 +24,29 @@ use crate::{
 
 /// Interval between renewal checks. The shortest certificate lifetime is one minute.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Shorter, because a damaged node can only be replaced by members that it has saved.
+const MEMBER_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Renews this node's certificate if that is due. A full disk or a wrong clock is only logged, because both can end.
+pub(crate) fn renew_node_svid(config: &Config, identity: &LocalIdentity, state: &CatalogState) {
+    let svid = match renew_svid_if_due(config, identity, state) {
+        Ok(Some(svid)) => svid,
+        Ok(None) => return,
+        Err(error) => return warn!(%error, "this node's certificate not renewed; retrying"),
+    };
+
+    let until = svid.not_after();
+    if let Err(error) = svid.save(&NodeDataDir::new(&config.data_dir).identity_dir()) {
+        warn!(%error, "this node's certificate not saved; the next start issues a new one");
+    }
+    match identity.replace_svid(svid) {
+        Ok(()) => info!(until = until.0, "this node's certificate renewed"),
+        Err(error) => warn!(%error, "this node's certificate not renewed; retrying"),
+    }
+}
 
 /// Issues a new certificate for this node if renewal is due. `None` if it is not, or there is no CA yet.
-pub(crate) fn renew_svid_if_due(
+fn renew_svid_if_due(
     config: &Config,
     identity: &LocalIdentity,
     state: &CatalogState,
@@ -66,18 +86,16 @@ impl CertificateRenewalTask {
         let task = Self { context, disk };
         let mut tick = delayed_interval(CHECK_INTERVAL);
         loop {
-            tick.tick().await;
-            task.renew(&task.context.replica.state());
+            match tokio::time::timeout(MEMBER_INTERVAL, tick.tick()).await {
+                Ok(_) => task.renew(&task.context.replica.state()),
+                Err(_) => drop(task.save_member(&task.context.replica.state())), // `renew` logs a failure
+            }
         }
     }
 
     /// Blocks briefly: two signatures and two small files, once per half lifetime.
     fn renew(&self, state: &CatalogState) {
-        match renew_svid_if_due(&self.context.config, &self.context.identity, state) {
-            Ok(Some(svid)) => self.install_svid(svid),
-            Ok(None) => {}
-            Err(error) => warn!(%error, "this node's certificate not renewed; retrying"),
-        }
+        renew_node_svid(&self.context.config, &self.context.identity, state);
         let ends = self.context.identity.svid().not_after();
         self.context.metrics.certificate_not_after.set(ends.0 as f64 / 1000.0);
         if let Err(error) = self.keep_previous_root(state).and_then(|()| self.save_member(state)) {
@@ -118,17 +136,6 @@ impl CertificateRenewalTask {
         let others = replica.other_nodes().map(|it| it.node.raft_address).collect();
         let metadata = NodeMetadata::from_bundle(*node, bundle);
         self.disk.write_member(&MemberRecord { metadata, others })
-    }
-
-    fn install_svid(&self, svid: Svid) {
-        let until = svid.not_after();
-        if let Err(error) = svid.save(&self.disk.identity_dir()) {
-            warn!(%error, "this node's certificate not saved; the next start issues a new one");
-        }
-        match self.context.identity.replace_svid(svid) {
-            Ok(()) => info!(until = until.0, "this node's certificate renewed"),
-            Err(error) => warn!(%error, "this node's certificate not renewed; retrying"),
-        }
     }
 
     /// Does nothing unless the credentials from init are still in the data directory.

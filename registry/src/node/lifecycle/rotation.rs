@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use mesh::{
     identity::TrustBundle,
     model::{RegionId, Timestamp},
-    runtime::{ExitPolicy, WallClock},
+    runtime::{ExitPolicy, WallClock, clock},
 };
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{RegistryNodeError, disk::NodeDataDir};
@@ -20,6 +21,7 @@ use crate::{
     node::{context::NodeContext, environment::delayed_interval},
     store::{
         catalog::{CUTOFF_LEVEL, CatalogCommand, CatalogState, NextRoot, RotateStep, RotationStage},
+        raft::RaftReplica,
         watch::WatchHub,
     },
 };
@@ -27,6 +29,9 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// This long before an externally signed certificate expires, its successor signs without waiting for peers.
 const EXTERNAL_SWITCH_MARGIN: Duration = Duration::from_secs(3600);
+/// How long a root must have been due, by the monotonic clock, before it is replaced without an order. A rotation under
+/// a wrong clock cannot be undone, and a root that is due has two years left.
+const ROOT_DUE_MIN: Duration = Duration::from_secs(24 * 3600);
 
 /// The rotation inputs that are read from the catalog and peer status.
 pub(crate) struct RootRotationStatus {
@@ -123,6 +128,7 @@ pub(crate) struct CaRotationTask {
     pub(crate) is_external_ca: bool,
     /// The last action logged, to avoid repeating it.
     pub(crate) last_logged: Option<RotationAction>,
+    pub(crate) root_due_since: Option<Instant>,
 }
 
 impl CaRotationTask {
@@ -136,19 +142,45 @@ impl CaRotationTask {
             timing: context.config.rotation,
             is_external_ca: context.config.authority.is_some(),
             last_logged: None,
+            root_due_since: None,
         };
         context
             .tasks
-            .spawn_until_shutdown("rotation", ExitPolicy::StopProcess, task.run());
+            .spawn_until_shutdown("rotation", ExitPolicy::StopProcess, task.run(context.replica.clone()));
     }
 
-    async fn run(mut self) {
+    async fn run(mut self, replica: RaftReplica) {
         let mut tick = delayed_interval(CHECK_INTERVAL);
         loop {
             tick.tick().await;
+            if replica.clock_guard().plausible_time().is_none() && !self.has_issuer_from_future() {
+                continue;
+            }
             if let Err(error) = self.tick().await {
                 warn!(%error, "the region's issuing certificate not renewed; retrying");
             }
+        }
+    }
+
+    /// Such an issuer stops the region, and replacing it does no harm even if it is the clock that is behind.
+    fn has_issuer_from_future(&self) -> bool {
+        let state = self.hub.state();
+        let issuing = state.authority().and_then(|it| external::chain_validity(it));
+        state.rotation().is_none() && issuing.is_some_and(|it| self.clock.wall() < it.not_before)
+    }
+
+    /// Chooses the next action. While a root that is due waits for [`ROOT_DUE_MIN`], its issuer is still renewed.
+    fn choose_action(&mut self, known: &RootRotationStatus, now: Timestamp) -> RotationAction {
+        let next = next_rotation_action(known, now, self.timing);
+        if next != RotationAction::MakeRoot || known.ordered || known.is_external || self.is_external_ca {
+            self.root_due_since = None;
+            return next;
+        }
+        let until = known.issuing.renew_at();
+        match self.root_due_since.get_or_insert_with(clock::now).elapsed() >= ROOT_DUE_MIN {
+            true => next,
+            false if now >= until => RotationAction::RenewIssuing,
+            false => RotationAction::Wait { until },
         }
     }
 
@@ -160,10 +192,11 @@ impl CaRotationTask {
             return Ok(());
         };
         let now = self.clock.wall();
-        let next = next_rotation_action(&known, now, self.timing);
+        let next = self.choose_action(&known, now);
         if !self.home.is_leader() {
             // Only one node has the root key, and it need not be the leader.
-            let is_due = next == RotationAction::RenewIssuing && now >= known.issuing.renew_at();
+            let is_due =
+                next == RotationAction::RenewIssuing && now >= known.issuing.due_at(now).max(known.root.not_before);
             if is_due && state.level() >= CUTOFF_LEVEL && !self.is_external_ca && !known.is_external {
                 self.home.catch_up().await?;
                 let current = self.hub.state();

@@ -95,8 +95,9 @@ impl ConfiguredSigner {
             return Ok(());
         }
         let Some(request) = state.signing_request() else {
+            let now = context.replica.clock_guard().plausible_time().unwrap_or_default();
             let current = external::renewable_authority(&state);
-            if current.is_some_and(|record| !external::is_renewal_due(record, context.now())) {
+            if current.is_some_and(|record| !external::is_renewal_due(record, now)) {
                 return Ok(());
             }
             let request = context.config.external_ca(context.now()).create_request(current)?;

@@ -62,6 +62,7 @@ pub(super) async fn start_due_drills(context: &NodeContext) {
     objects.retain(|object| *object.id.region() == context.config.region && state.level() >= DRILL_RUNS_LEVEL);
     for object in objects {
         if let Some(schedule) = parse_schedule(&object)
+            && context.replica.clock_guard().is_steady()
             && ScheduleHistory::load(&state, &object.id).is_due(&schedule, context.now())
             && let Err(error) = start_or_skip(context, &object.id, &schedule).await
         {

@@ -28,7 +28,7 @@ pub(crate) async fn poll_foreign_bundles(context: Arc<NodeContext>) {
     let mut tick = delayed_interval(CHECK_INTERVAL);
     loop {
         tick.tick().await;
-        if !context.replica.position().is_leader {
+        if !context.replica.position().is_leader || !context.replica.clock_guard().is_steady() {
             continue;
         }
         let mut polls = Vec::new();

@@ -64,7 +64,9 @@ pub(crate) async fn track_objectives(context: Arc<NodeContext>, metrics: Metrics
     let (mut saved, mut is_stopping) = (clock::now(), false);
     while !is_stopping {
         is_stopping = stop.run_until_triggered(tick.tick()).await.is_none();
-        objectives.count_new_traffic(&context.views.load(), context.now(), &context.traffic, &metrics);
+        if let Some(now) = context.replica.clock_guard().plausible_time() {
+            objectives.count_new_traffic(&context.views.load(), now, &context.traffic, &metrics);
+        }
         if is_stopping || saved.elapsed() >= SLO_SAVE_INTERVAL {
             saved = clock::now();
             objectives.save(&context.config.data_dir).await;

@@ -35,7 +35,9 @@ pub(crate) async fn run_rollouts(context: Arc<NodeContext>) {
     let mut controller = RolloutController { context, node_clients };
     loop {
         tick.tick().await;
-        if let Err(error) = controller.reconcile_all().await {
+        if controller.context.replica.clock_guard().plausible_time().is_some()
+            && let Err(error) = controller.reconcile_all().await
+        {
             warn!(%error, "cannot reconcile rollouts; retrying");
         }
     }

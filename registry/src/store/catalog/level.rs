@@ -8,6 +8,8 @@ use super::{CatalogCommand, CatalogState, RevocationChange, RotateStep};
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
 pub const LEVEL: u32 = 13;
+/// Mass-loss protection forgets expirations that are dated in the future.
+pub(crate) const CLOCK_JUMP_LEVEL: u32 = 13;
 
 /// Rejected imports, divergence findings, root rotation, and the feature level itself. The last level with the command
 /// encoding of release 0.1.0.

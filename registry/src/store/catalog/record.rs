@@ -27,7 +27,7 @@ pub enum RecordError {
          region's other nodes run"
     )]
     Level { found: u32 },
-    #[error("record {key:?} is damaged; restore this node from a peer or a snapshot")]
+    #[error("record {key:?} is damaged")]
     Value { key: Vec<u8>, source: postcard::Error },
 }
 

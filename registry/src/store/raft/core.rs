@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -22,8 +22,9 @@ use tokio::{
 use super::{
     NodeAddresses, RaftConfig, ReplicaPosition,
     applied::AppliedStateReader,
-    disk::{DiskQueue, ReplicaDisk},
-    log::{LogUsage, SegmentedLog},
+    clock_guard::ClockGuard,
+    disk::ReplicaDisk,
+    log::{LogStore, LogUsage},
     peers::RaftPeers,
     propose::{PendingProposal, ProposalFailure, ProposalReceiver, ProposeError, RequestOrigin},
     type_config::{Membership, Raft, RaftMetrics},
@@ -39,12 +40,15 @@ use crate::{
 pub(crate) struct ReplicaCore {
     pub(crate) settings: RaftConfig,
     pub(crate) clock: WallClock,
+    pub(crate) clock_guard: ClockGuard,
     pub(crate) raft: Raft,
     pub(crate) metrics: watch::Receiver<RaftMetrics>,
     pub(crate) disk: ReplicaDisk,
     /// Size and layout of the log files.
     pub(crate) log: Arc<LogUsage>,
-    pub(crate) log_queue: DiskQueue<SegmentedLog>,
+    pub(crate) log_store: LogStore,
+    /// The size of the entries that this follower was sent since its disk became full.
+    pub(crate) reserve_bytes_used: AtomicUsize,
     pub(crate) applied: AppliedStateReader,
     pub(crate) peers: Arc<RaftPeers>,
     pub(crate) proposals: queue::QueueSender<PendingProposal>,

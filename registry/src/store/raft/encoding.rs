@@ -186,6 +186,9 @@ impl VersionedEncode for NodeRequestRef<'_> {
     }
 }
 
+/// Only requests without commands are sent in their owned form.
+impl VersionedEncode for NodeRequest {}
+
 impl VersionedDecode for NodeRequest {
     type Level2 = Level2NodeRequest;
 

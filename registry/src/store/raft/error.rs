@@ -1,16 +1,27 @@
 //! Errors of opening or restoring a replica.
 
-use std::path::{Path, PathBuf};
+use std::{
+    error::Error,
+    io,
+    path::{Path, PathBuf},
+};
 
 use thiserror::Error as ThisError;
 
-use super::{snapshot::SnapshotError, storage::FORMAT, type_config::flatten_error};
+use super::{
+    log::LogError,
+    snapshot::SnapshotError,
+    storage::FORMAT,
+    type_config::{CodecError, flatten_error},
+};
+use crate::store::catalog::RecordError;
 
 #[derive(Debug, ThisError)]
 pub enum ReplicaOpenError {
     #[error("cannot use {}; check its owner, its mode and the disk", path.display())]
     Io { path: PathBuf, source: std::io::Error },
-    #[error("cannot open the database in {} ({reason}); check whether another process uses it. If it is damaged, remove this node and add a new one, or restore a snapshot", path.display())]
+    /// The files are damaged or incomplete. No other variant makes a node give up its data.
+    #[error("the data in {} is not usable: {reason}", path.display())]
     Database { path: PathBuf, reason: String },
     /// The data directory was written by a newer version.
     #[error(
@@ -21,7 +32,7 @@ pub enum ReplicaOpenError {
     /// The data directory was written by a pre-release version whose format is no longer supported.
     #[error(
         "{} has data format {found}, but this binary supports only {FORMAT}; save a snapshot with the old binary and \
-         restore it, or remove this node and add it again with an empty data directory",
+         restore it",
         path.display()
     )]
     OldFormat { path: PathBuf, found: u32 },
@@ -29,11 +40,11 @@ pub enum ReplicaOpenError {
     OtherNode { path: PathBuf, found: u64, wanted: u64 },
     #[error("{} is not empty; a restore needs an empty directory", path.display())]
     NotEmpty { path: PathBuf },
-    #[error("cannot read the log or catalog in {}: {reason}", path.display())]
+    #[error("cannot open the log or catalog in {}: {reason}", path.display())]
     Storage { path: PathBuf, reason: String },
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// openraft rejected the configuration.
+    /// openraft rejected the configuration, or this member already runs elsewhere.
     #[error("raft cannot start: {0}")]
     Raft(String),
 }
@@ -41,31 +52,46 @@ pub enum ReplicaOpenError {
 impl ReplicaOpenError {
     /// Whether the files are damaged, as opposed to locked, inaccessible or from another release.
     pub(crate) fn is_damage(&self) -> bool {
-        // sled and openraft pass causes on as text.
-        let is_environment = |reason: &str| {
-            [
-                "could not acquire lock",
-                "newer version",
-                "feature level",
-                "this version reads",
-            ]
-            .iter()
-            .any(|it| reason.contains(it))
-                || reason.contains("os error") && !reason.contains("(os error 2)")
-        };
-        match self {
-            Self::Database { reason, .. } | Self::Storage { reason, .. } => !is_environment(reason),
-            _ => matches!(
-                self,
-                Self::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::NotOurs)
-            ),
-        }
+        matches!(self, Self::Database { .. })
     }
 
-    pub(super) fn database(path: &Path, error: &(dyn std::error::Error + 'static)) -> Self {
-        let (path, reason) = (path.to_owned(), flatten_error(error).to_string());
+    pub(super) fn damaged(path: &Path, reason: impl Into<String>) -> Self {
+        let (path, reason) = (path.to_owned(), reason.into());
         Self::Database { path, reason }
     }
+
+    /// Classifies a storage error by the types of its causes. An unknown cause is not damage.
+    pub(super) fn database(path: &Path, error: &(dyn Error + 'static)) -> Self {
+        let (path, reason) = (path.to_owned(), flatten_error(error).to_string());
+        match std::iter::successors(Some(error), |&error| error.source()).any(shows_damage) {
+            true => Self::Database { path, reason },
+            false => Self::Storage { path, reason },
+        }
+    }
+}
+
+fn shows_damage(error: &(dyn Error + 'static)) -> bool {
+    use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+
+    match error.downcast_ref() {
+        Some(sled::Error::Io(error)) => return shows_damage(error),
+        // All releases use the same sled settings, so a mismatch means that their file is damaged.
+        Some(sled::Error::Corruption { .. } | sled::Error::Unsupported(_)) => return true,
+        _ => {}
+    }
+    matches!(
+        error.downcast_ref().map(io::Error::kind),
+        Some(InvalidData | NotFound | UnexpectedEof)
+    ) || matches!(
+        error.downcast_ref(),
+        Some(LogError::Damaged { .. } | LogError::Gap { .. })
+    ) || matches!(
+        error.downcast_ref(),
+        Some(CodecError::Empty { .. } | CodecError::Malformed { .. })
+    ) || matches!(
+        error.downcast_ref(),
+        Some(SnapshotError::Damaged { .. } | SnapshotError::NotOurs)
+    ) || matches!(error.downcast_ref(), Some(RecordError::Value { .. }))
 }
 
 #[cfg(test)]
@@ -73,9 +99,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_of_a_newer_release_is_not_damage() {
-        use crate::store::catalog::RecordError;
+    fn only_known_causes_are_damage() {
+        let is_damage =
+            |error: &(dyn Error + 'static)| ReplicaOpenError::database(Path::new("raft"), error).is_damage();
+        assert!(!is_damage(&io::Error::other("damaged")));
+        assert!(!is_damage(&sled::Error::Io(io::ErrorKind::StorageFull.into())));
+        assert!(!is_damage(&CodecError::Version { what: "vote", found: 9 }));
+        assert!(is_damage(&sled::Error::Io(io::ErrorKind::UnexpectedEof.into())));
+        assert!(is_damage(&LogError::Gap {
+            file: "newer version".to_owned(),
+            missing: 1
+        }));
+    }
 
+    #[test]
+    fn data_of_a_newer_release_is_not_damage() {
         let is_damage = |error: RecordError| ReplicaOpenError::database(Path::new("raft"), &error).is_damage();
         assert!(!is_damage(RecordError::Level { found: 99 }));
         assert!(!is_damage(RecordError::Key(vec![99])));

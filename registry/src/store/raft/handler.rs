@@ -4,12 +4,15 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{FutureExt, future::join_all};
+use futures_util::future::join_all;
 use mesh::{
     identity::SystemRole,
     model::{Incarnation, Revision},
 };
-use openraft::raft::AppendEntriesResponse;
+use openraft::{
+    EntryPayload,
+    raft::{AppendEntriesResponse, VoteRequest},
+};
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -21,10 +24,18 @@ use super::{
     read::READERS_MAX,
     reconfigure::ReconfigureError,
     transport::RaftMethod,
-    type_config::{AppendRequest, InstallSnapshotRpcRequest, encode_with_version, flatten_error, log_index},
+    type_config::{
+        AppendRequest, InstallSnapshotRpcRequest, RaftEntry, Vote, encode_with_version, flatten_error, log_index,
+    },
     wire::{NodeRequest, NodeResponse, ReadIndexResponse, RequestEnvelope, ResponseEnvelope},
 };
-use crate::store::catalog::{CatalogCommand, LEVEL};
+use crate::store::{
+    catalog::{CatalogCommand, LEVEL},
+    codec::encoded_len,
+};
+
+/// How much a follower appends on a full disk: far less than the database has preallocated for the resulting records.
+const RESERVE_BYTES_MAX: usize = 1 << 20;
 
 impl ReplicaCore {
     /// Handles an RPC from a caller with the given role.
@@ -40,7 +51,10 @@ impl ReplicaCore {
         }
         match method {
             RaftMethod::Append => self.serve_request(request, |append| self.handle_append(append)).await,
-            RaftMethod::Vote => self.serve_request(request, |vote| self.raft.vote(vote).map(Ok)).await,
+            RaftMethod::Vote => {
+                self.serve_request(request, |vote| self.vote_unless_on_probation(vote))
+                    .await
+            }
             RaftMethod::Install => {
                 self.serve_request(request, |part| self.handle_install_snapshot(part))
                     .await
@@ -88,16 +102,51 @@ impl ReplicaCore {
         Ok((!is_removed).then_some(envelope.body))
     }
 
-    /// Records contact from the leader. Fails if its request needs disk space and there is none.
-    fn admit_leader_request(&self, needs_space: bool) -> Result<(), Status> {
+    async fn vote_unless_on_probation(&self, request: VoteRequest<u64>) -> Result<impl Serialize, Status> {
+        self.review_probation();
+        // A candidate without a log cannot get the vote anyway.
+        if request.last_log_id.is_some() && !self.peers.witness.lock().may_elect(request.last_log_id) {
+            let text = "this node's log may be incomplete; it votes only for the longest log of all members";
+            return Err(Status::failed_precondition(text));
+        }
+        Ok(self.raft.vote(request).await)
+    }
+
+    /// Records contact from the leader, unless it is known to be deposed.
+    fn admit_leader_request(&self, vote: Vote) -> Result<(), Status> {
+        if !self.peers.witness.lock().may_follow(vote) {
+            return Err(Status::failed_precondition("a later leader has committed entries"));
+        }
         self.contacted_by_leader.store(true, Ordering::Relaxed);
-        let checked = if needs_space { self.check_disk_space() } else { Ok(()) };
-        checked.map_err(|full| Status::resource_exhausted(full.to_string()))
+        Ok(())
+    }
+
+    /// On a full disk, admits entries into preallocated space for a while, so that this node stays current. The empty
+    /// entries that a new leader needs before it serves reads always pass.
+    fn check_space_for(&self, entries: &[RaftEntry]) -> Result<(), Status> {
+        let Err(full) = self.check_disk_space() else {
+            self.reserve_bytes_used.store(0, Ordering::Relaxed);
+            return Ok(());
+        };
+        let is_empty = |entry: &RaftEntry| match &entry.payload {
+            EntryPayload::Normal(batch) => batch.commands.iter().all(|it| matches!(it, CatalogCommand::Noop)),
+            payload => matches!(payload, EntryPayload::Blank),
+        };
+        if entries.iter().all(is_empty) {
+            return Ok(());
+        }
+
+        let bytes = encoded_len(&entries).unwrap_or(RESERVE_BYTES_MAX);
+        let used = self.reserve_bytes_used.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        match used < RESERVE_BYTES_MAX && self.log.has_disk_space() {
+            true => Ok(()),
+            false => Err(Status::resource_exhausted(full.to_string())),
+        }
     }
 
     async fn handle_append(&self, append: AppendRequest) -> Result<impl Serialize, Status> {
-        // Empty heartbeats pass on a full disk, so that this node keeps serving reads and no election starts.
-        self.admit_leader_request(!append.entries.is_empty())?;
+        self.admit_leader_request(append.vote)?;
+        self.check_space_for(&append.entries)?;
         let committed = Revision(log_index(append.leader_commit));
         let done = self.raft.append_entries(append).await;
         if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) = &done {
@@ -108,7 +157,9 @@ impl ReplicaCore {
     }
 
     async fn handle_install_snapshot(&self, part: InstallSnapshotRpcRequest) -> Result<impl Serialize, Status> {
-        self.admit_leader_request(true)?;
+        self.admit_leader_request(part.vote)?;
+        self.check_disk_space()
+            .map_err(|full| Status::resource_exhausted(full.to_string()))?;
         Ok(self.raft.install_snapshot(part).await)
     }
 
@@ -123,7 +174,9 @@ impl ReplicaCore {
                 let tried = Box::pin(self.try_change_membership(&change)).await;
                 ReconfigureError::into_leader_answer(tried).map_or(NodeResponse::NotLeader, NodeResponse::Changed)
             }
+            NodeRequest::Report => NodeResponse::Report(self.build_report()),
             NodeRequest::Elect => {
+                self.review_probation();
                 // An error means that this node is stopping; the outgoing leader then picks another.
                 let triggered = self.raft.trigger().elect().await;
                 triggered.map_or(NodeResponse::NotLeader, |()| NodeResponse::Standing)

@@ -8,6 +8,9 @@
 //! * **Torn tail:** possible only in the newest segment. Recovery truncates it at the last complete frame and syncs.
 //!   A tail of zeros stays, for later appends to overwrite.
 //!
+//! * **Lost tail:** looks like a torn one. So a separate file names the last synced entry. It is not synced itself, and
+//!   can be behind the log but never ahead of it.
+//!
 //! * **Purge:** the catalog records, then the purge marker, are made durable before files are deleted. Recovery deletes
 //!   leftovers.
 //!
@@ -40,13 +43,13 @@ use std::{
 use parking_lot::Mutex;
 use thiserror::Error;
 
-pub(crate) use recovery::recover_log;
+pub(crate) use recovery::{read_durable_mark, read_segment_files, recover_log};
 use segment::{LOG_DIR, LogSegment, segment_path};
 pub(crate) use store::{LogStore, write_purge_marker};
 
 use super::{
     disk::DiskError,
-    storage::{FileSystem, is_disk_full},
+    storage::{FileSystem, HintFile, is_disk_full},
     type_config::LogId,
 };
 
@@ -79,20 +82,14 @@ impl SegmentLimits {
 pub(crate) enum LogError {
     #[error("cannot read or write {file}")]
     File { file: String, source: io::Error },
-    #[error(
-        "{file} is damaged at byte {offset}: the disk or file system corrupted synced data; remove this node \
-         from the region and add it again with an empty data directory"
-    )]
+    #[error("{file} is damaged at byte {offset}, which had been synced")]
     Damaged { file: String, offset: u64 },
     #[error(
         "{file} has log format {found}, but this binary supports {}; use the newer version that wrote it",
         frame::VERSION
     )]
     Newer { file: String, found: u32 },
-    #[error(
-        "entry {missing} of the log is missing before {file}: a file was removed or lost. Remove this node from the region \
-         and add it again with an empty data directory"
-    )]
+    #[error("entry {missing} of the log is missing before {file}")]
     Gap { file: String, missing: u64 },
     #[error("the log failed earlier; restart this node")]
     Broken,
@@ -163,6 +160,8 @@ pub(crate) struct SegmentedLog {
     purged: Option<LogId>,
     last: Option<LogId>,
     committed: u64,
+    /// The last entry that was synced.
+    durable_mark: HintFile,
     broken: bool,
     usage: Arc<LogUsage>,
 }
@@ -250,6 +249,7 @@ impl SegmentedLog {
         self.with_segment_context(first, result)?;
         self.broken = false;
         self.last = Some(end.log_id);
+        self.durable_mark.write(&end.log_id);
         self.preallocate();
         self.publish_usage();
         Ok(())
@@ -310,6 +310,7 @@ impl SegmentedLog {
             return Err(LogError::Broken);
         }
         self.broken = true;
+        self.with_directory_context(self.durable_mark.clear())?;
         while let Some(newest) = self.segments.back().filter(|newest| newest.first >= from) {
             let removed = self.files.remove(&segment_path(newest.first));
             self.with_segment_context(newest.first, removed)?;

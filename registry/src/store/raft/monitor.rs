@@ -88,7 +88,7 @@ impl ReplicaMonitor {
         }
         // An error means that Raft has already stopped.
         let _ = self.core.raft.shutdown().await;
-        self.core.log_queue.close().await;
+        self.core.log_store.log.close().await;
         self.core.disk.close().await;
     }
 
@@ -154,7 +154,7 @@ impl ReplicaMonitor {
             error!(
                 node,
                 error = %fatal,
-                "Raft failed; this node stops. No acknowledged change is lost: fix the cause (for example a full disk) and start it again"
+                "Raft failed; this node stops. Keep its data directory, fix the cause (for example a full disk) and start it again"
             );
             return false;
         }
@@ -200,7 +200,7 @@ impl ReplicaMonitor {
         self.core.disk.reserve_space().await;
         if !self.core.log.has_disk_space() {
             // If the queue has stopped, so has Raft.
-            let _ = self.core.log_queue.submit(|log| log.preallocate()).await;
+            let _ = self.core.log_store.log.submit(|log| log.preallocate()).await;
         }
     }
 

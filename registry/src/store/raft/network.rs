@@ -2,15 +2,16 @@
 
 mod resume;
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use openraft::{
     RaftNetwork, RaftNetworkFactory,
     error::{NetworkError, RPCError, RemoteError, Unreachable},
     network::{Backoff, RPCOption},
-    raft::VoteRequest,
+    raft::{AppendEntriesResponse, VoteRequest},
 };
 use serde::de::DeserializeOwned;
+use tracing::warn;
 
 use self::resume::ResumableAppendClient;
 use super::{
@@ -20,7 +21,7 @@ use super::{
     peers::{RaftPeer, RaftPeers},
     transport::RaftMethod,
     type_config::{
-        AppendRequest, AppendResult, InstallSnapshotResult, InstallSnapshotRpcRequest, RaftRpcError, TypeConfig,
+        AppendRequest, AppendResult, InstallSnapshotResult, InstallSnapshotRpcRequest, RaftRpcError, TypeConfig, Vote,
         VoteResult,
     },
 };
@@ -84,15 +85,50 @@ impl RaftNetwork<TypeConfig> for RaftRpcClient {
             let _ = tokio::time::timeout(flush_timeout, self.flush_tracker.wait_durable(committed)).await;
             rpc.leader_commit = self.flush_tracker.clamp_to_durable(Some(committed));
         }
-        self.call(RaftMethod::Append, &rpc, option.hard_ttl()).await
+
+        let node = self.peer.id;
+        let acknowledged = self.peers.witness.lock().acknowledged(node, rpc.vote);
+        let response: AppendResult = self.call(RaftMethod::Append, &rpc, option.hard_ttl()).await;
+        match response {
+            Ok(AppendEntriesResponse::Success) => {
+                let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+                let mut witness = self.peers.witness.lock();
+                witness.record_acknowledged(node, rpc.vote, last);
+                witness.record_held(node, last.min(rpc.leader_commit));
+            }
+            // openraft would go on counting the lost entries. Only a new term makes it forget them.
+            Ok(AppendEntriesResponse::Conflict) if rpc.prev_log_id <= acknowledged => {
+                warn!(
+                    node,
+                    "a node lost entries that it had acknowledged; starting a new term"
+                );
+                return Ok(AppendEntriesResponse::HigherVote(Vote::new(
+                    rpc.vote.leader_id.term + 1,
+                    node,
+                )));
+            }
+            _ => {}
+        }
+        response
     }
 
     async fn install_snapshot(&mut self, rpc: InstallSnapshotRpcRequest, option: RPCOption) -> InstallSnapshotResult {
-        self.call(RaftMethod::Install, &rpc, option.hard_ttl()).await
+        let response: InstallSnapshotResult = self.call(RaftMethod::Install, &rpc, option.hard_ttl()).await;
+        if rpc.done && response.as_ref().is_ok_and(|it| it.vote == rpc.vote) {
+            let mut witness = self.peers.witness.lock();
+            witness.record_acknowledged(self.peer.id, rpc.vote, rpc.meta.last_log_id);
+        }
+        response
     }
 
     async fn vote(&mut self, rpc: VoteRequest<u64>, option: RPCOption) -> VoteResult {
-        self.call(RaftMethod::Vote, &rpc, option.hard_ttl()).await
+        let response: VoteResult = self.call(RaftMethod::Vote, &rpc, option.hard_ttl()).await;
+        // Rejections pass, because they make this node wait for a candidate with a longer log.
+        if response.as_ref().is_ok_and(|it| it.vote_granted) && !self.peers.witness.lock().may_elect(rpc.last_log_id) {
+            let error = io::Error::other("this node's log may be incomplete");
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+        }
+        response
     }
 
     fn backoff(&self) -> Backoff {

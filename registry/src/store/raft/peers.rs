@@ -24,6 +24,7 @@ use super::{
     transport::{RaftMethod, RaftTransport, RaftTransportError, TargetNode},
     type_config::{Membership, decode_versioned, flatten_error},
     wire::{NodeRequestRef, NodeResponse, RequestEnvelope, ResponseEnvelope},
+    witness::LogWitness,
 };
 
 #[derive(Debug, Error)]
@@ -48,6 +49,8 @@ pub(crate) struct RaftPeers {
     started_at: Instant,
     /// The RPC client of each peer, by node ID. The lock is never held across an await.
     table: Mutex<BTreeMap<u64, Arc<RaftPeer>>>,
+    /// A leaf lock.
+    pub(super) witness: Mutex<LogWitness>,
     pub(super) membership_history: MembershipHistory,
     /// Set to true when a peer reports that this node was removed.
     pub(super) removed: watch::Sender<bool>,
@@ -91,6 +94,7 @@ impl RaftPeers {
             applied,
             started_at: clock::now(),
             table: Mutex::default(),
+            witness: Mutex::default(),
             membership_history: MembershipHistory {
                 me,
                 was_member: AtomicBool::new(false),
@@ -105,11 +109,7 @@ impl RaftPeers {
         if let Some(peer) = table.get(&id).filter(|peer| peer.address == node.raft_address) {
             return Arc::clone(peer);
         }
-        let peer = Arc::new(RaftPeer {
-            id,
-            address: node.raft_address.clone(),
-            last_response_ms: AtomicU64::new(0),
-        });
+        let peer = Arc::new(RaftPeer::new(id, node));
         table.insert(id, Arc::clone(&peer));
         peer
     }
@@ -117,6 +117,7 @@ impl RaftPeers {
     /// Drops peers for which `keep` returns false.
     pub(crate) fn retain(&self, keep: impl Fn(u64) -> bool) {
         self.table.lock().retain(|id, _| keep(*id));
+        self.witness.lock().retain(&keep);
         self.transport.retain(&keep);
     }
 
@@ -174,6 +175,14 @@ impl RaftPeers {
 }
 
 impl RaftPeer {
+    pub(super) fn new(id: u64, node: &NodeAddresses) -> Self {
+        Self {
+            id,
+            address: node.raft_address.clone(),
+            last_response_ms: AtomicU64::new(0),
+        }
+    }
+
     fn not_sent_error(&self, reason: String) -> RaftCallError {
         let (id, address) = (self.id, self.address.clone());
         RaftCallError::NotSent { id, address, reason }

@@ -15,10 +15,7 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::{ExitPolicy, TaskSupervisor, WallClock, clock, queue},
 };
-use openraft::{
-    error::{InitializeError, RaftError},
-    storage::RaftLogStorage,
-};
+use openraft::error::{InitializeError, RaftError};
 use parking_lot::Mutex;
 use proto::raft::v1::raft_server::RaftServer;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,25 +24,24 @@ use tonic::Status;
 use super::{
     GrpcTransport, JoinHandler, NodeAddresses, NodeStatus, RaftConfig, RaftDebugState, RaftGrpcService, RaftMethod,
     ReplicaEnv, ReplicaOpenError, ReplicaPosition,
-    applied::AppliedStateReader,
     autopilot::Autopilot,
     batcher::ProposalBatcher,
+    clock_guard::ClockGuard,
     core::{PendingRead, ReplicaCore},
-    disk::ReplicaDisk,
-    log::{LogStore, SegmentLimits},
     membership::{MembershipChange, MembershipError},
     monitor::ReplicaMonitor,
     network::RaftClientFactory,
-    owner::check_database_owner,
+    open::{ReplicaCheck, open_storage},
     peers::RaftPeers,
     propose::{
         CommittedProposal, PROPOSAL_TIMEOUT, PendingProposal, ProposalFailure, ProposeError, QUEUE_MAX, RequestOrigin,
     },
     read::{READERS_MAX, ReadIndexWorker},
-    snapshot::{self, SnapshotStore},
-    state_machine::{StateMachine, build_snapshot_header},
-    storage::ReplicaStorage,
-    type_config::{LogId, Raft, StorageError},
+    reports::exchange_reports,
+    snapshot,
+    state_machine::build_snapshot_header,
+    storage::{HintFile, ReplicaStorage},
+    type_config::{LogId, Raft},
 };
 use crate::{
     measurements::{
@@ -53,14 +49,6 @@ use crate::{
     },
     store::catalog::{CatalogCommand, CatalogPublisher, CatalogState},
 };
-
-/// What a node requires of its stored replica.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReplicaCheck {
-    Readable,
-    /// The log and the vote are not empty, and not behind the other files. Otherwise a member has lost data.
-    Complete,
-}
 
 /// Handle to this node's Raft replica. Clones share the same replica.
 #[derive(Clone)]
@@ -110,26 +98,38 @@ impl RaftReplica {
         let id = settings.node_id.0;
         let (disk, log, machine, applied) =
             open_storage(env.storage, &settings, check, publish, metrics, tasks).await?;
-        let (usage, log_queue) = (Arc::clone(&log.usage), log.log.clone());
+        let (usage, log_store) = (Arc::clone(&log.usage), log.clone());
+        let open_hint = |name| {
+            HintFile::open(&*disk.files, name).map_err(|error| ReplicaOpenError::database(&settings.data_dir, &error))
+        };
+        let (held_file, clock_file) = (open_hint("members-held")?, open_hint("clock")?);
+
         let peers = Arc::new(RaftPeers::new(id, env.transport, applied.clone()));
+        peers.witness.lock().held = held_file.read().unwrap_or_default();
+        if log.last().is_some() {
+            peers.witness.lock().begin_probation(false);
+        }
+
         let config = settings.to_openraft_config().map_err(ReplicaOpenError::Raft)?;
         let network = RaftClientFactory {
             peers: Arc::clone(&peers),
             flush_tracker: Arc::clone(&disk.flushes),
         };
         let raft = Raft::new(id, config, network, log, machine).await;
-        let raft = raft.map_err(|error| storage_error(&settings, &error))?;
+        let raft = raft.map_err(|error| ReplicaOpenError::database(&settings.data_dir, &error))?;
         let (proposals, proposal_queue) = queue::bounded_queue(metrics, "propose", QUEUE_MAX);
         let (reads, read_queue) = queue::bounded_queue(metrics, "read", READERS_MAX);
 
         let core = Arc::new(ReplicaCore {
             metrics: raft.metrics(),
             settings,
+            clock_guard: ClockGuard::new(env.clock.clone(), clock_file),
             clock: env.clock,
             raft,
             disk,
             log: usage,
-            log_queue,
+            log_store,
+            reserve_bytes_used: Default::default(),
             applied,
             peers,
             proposals,
@@ -145,6 +145,12 @@ impl RaftReplica {
             diverted: DiversionTable::default(),
             outcomes: OutcomeTable::default(),
         });
+
+        let reports = exchange_reports(Arc::clone(&core), held_file);
+        tasks.spawn_until_shutdown("raft-reports", ExitPolicy::StopProcess, reports);
+        let owner = Arc::clone(&core);
+        let watching = async move { owner.clock_guard.watch().await };
+        tasks.spawn_until_shutdown("clock", ExitPolicy::StopProcess, watching);
         let stop = || tasks.shutdown().clone();
         let batcher = ProposalBatcher::new(Arc::clone(&core), proposal_queue, metrics);
         tasks.spawn_until_shutdown("raft-propose", ExitPolicy::StopProcess, batcher.run());
@@ -159,6 +165,16 @@ impl RaftReplica {
         tasks.spawn("raft", ExitPolicy::StopProcess, keeper.run(stop()));
         let tasks = tasks.clone();
         Ok(Self { core, tasks })
+    }
+
+    /// Asks the other members about this one, before it listens. Returns the damage if they should replace it, and fails
+    /// if another copy of it is running.
+    pub(crate) async fn compare_with_members(&self) -> Result<Option<ReplicaOpenError>, ReplicaOpenError> {
+        Box::pin(self.core.compare_with_members()).await
+    }
+
+    pub(crate) fn clock_guard(&self) -> &ClockGuard {
+        &self.core.clock_guard
     }
 
     /// The gRPC service for other nodes. Its listener must not require client certificates, because `Join` callers have
@@ -380,58 +396,6 @@ impl RaftReplica {
         });
         receiver
     }
-}
-
-/// Opens the database, the catalog and the log, and completes any interrupted snapshot installation.
-async fn open_storage(
-    storage: ReplicaStorage,
-    settings: &RaftConfig,
-    check: ReplicaCheck,
-    publish: Arc<dyn CatalogPublisher>,
-    metrics: &MetricsRegistry,
-    tasks: &TaskSupervisor,
-) -> Result<(ReplicaDisk, LogStore, StateMachine, AppliedStateReader), ReplicaOpenError> {
-    let (id, path) = (settings.node_id.0, &settings.data_dir);
-    let io = |source| ReplicaOpenError::Io {
-        path: path.clone(),
-        source,
-    };
-
-    storage.files.make_folder("").map_err(io)?;
-    let disk = ReplicaDisk::open(storage, metrics, tasks).await;
-    let disk = disk.map_err(|error| ReplicaOpenError::database(path, &error))?;
-    if let Err(error) = check_database_owner(&disk, settings).await {
-        disk.close().await; // release the database lock for the node that owns this directory
-        return Err(error);
-    }
-    let snapshots = SnapshotStore::open(Arc::clone(&disk.files)).map_err(io)?;
-    let failed = |error: StorageError| storage_error(settings, &error);
-    let machine = StateMachine::open(disk.clone(), snapshots, publish).await;
-    let (mut machine, applied) = machine.map_err(failed)?;
-    let snapshot = machine.snapshot_last_log_id().await.map_err(failed)?;
-    let limits = SegmentLimits::for_log_size(settings.log_mib << 20);
-    let log = LogStore::open(id, disk.clone(), Some(applied.clone()), snapshot, limits, tasks).await;
-    let mut log = log.map_err(failed)?;
-    // Checked before Raft starts, which would hide a short log by purging it.
-    if check == ReplicaCheck::Complete {
-        let newest = log.last().max(snapshot).zip(log.read_vote().await.map_err(failed)?);
-        if newest
-            .is_none_or(|(last, vote)| vote.leader_id.term < last.leader_id.term || applied.load().last > Some(last))
-        {
-            disk.close().await;
-            let (path, reason) = (path.clone(), "a part of it is missing".to_owned());
-            return Err(ReplicaOpenError::Storage { path, reason });
-        }
-    }
-    if snapshot > log.last() {
-        machine.install_newest_snapshot().await.map_err(failed)?;
-    }
-    Ok((disk, log, machine, applied))
-}
-
-fn storage_error(settings: &RaftConfig, error: &dyn std::error::Error) -> ReplicaOpenError {
-    let (path, reason) = (settings.data_dir.clone(), error.to_string());
-    ReplicaOpenError::Storage { path, reason }
 }
 
 fn map_enqueue_error(error: queue::EnqueueError, bound: usize) -> ProposeError {

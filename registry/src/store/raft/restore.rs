@@ -13,7 +13,7 @@ use super::{
     snapshot::{self, SnapshotError, SnapshotStore},
     state_machine::{build_snapshot_header, install_records},
     storage::ReplicaStorage,
-    type_config::{LogId, Vote, storage_write_error},
+    type_config::{LogId, Vote},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,10 +94,7 @@ pub fn restore_snapshot_on(
     let failed = |error| ReplicaOpenError::database(path, &error);
     let engine = (storage.engine)().map_err(failed)?;
     read_or_init_owner(&*engine, id).map_err(failed)?;
-    write_purge_marker(&*engine, &Vote::new(term, id), &last).map_err(|error| ReplicaOpenError::Database {
-        path: path.to_owned(),
-        reason: storage_write_error(error).to_string(),
-    })?;
+    write_purge_marker(&*engine, &Vote::new(term, id), &last).map_err(failed)?;
     install_records(&*engine, &header, &state).map_err(failed)?;
     engine.sync().map_err(failed)?;
     Ok(RestoreSummary {

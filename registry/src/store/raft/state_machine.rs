@@ -4,7 +4,7 @@
 //! it.
 #![expect(clippy::result_large_err, reason = "the error is openraft's, and ends the node")]
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{io, ops::ControlFlow, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use mesh::{
@@ -23,8 +23,8 @@ use super::{
     snapshot::{self, SnapshotError, SnapshotHeader, SnapshotStore},
     storage::{DatabaseTable, EngineError, SnapshotFile, StorageEngine, StorageFile, WriteBatch, is_disk_full},
     type_config::{
-        LogId, Membership, RaftEntry, Snapshot, SnapshotMeta, StorageError, TypeConfig, decode_stored_value,
-        flatten_error, storage_read_error, storage_write_error,
+        LoadError, LogId, Membership, RaftEntry, Snapshot, SnapshotMeta, StorageError, TypeConfig, decode_stored_value,
+        flatten_error, storage_write_error,
     },
 };
 use crate::store::catalog::{
@@ -55,22 +55,22 @@ impl StateMachine {
         disk: ReplicaDisk,
         store: SnapshotStore,
         publish: Arc<dyn CatalogPublisher>,
-    ) -> Result<(Self, AppliedStateReader), StorageError> {
+    ) -> Result<(Self, AppliedStateReader), LoadError> {
         let snapshots = AsyncSnapshotStore {
             disk: disk.clone(),
             store,
         };
         let interrupted = disk.run(|engine| engine.get(DatabaseTable::Meta, INSTALLING)).await;
-        if interrupted.map_err(storage_read_error)?.is_some() {
+        if interrupted?.is_some() {
             let (header, state) = snapshots.read_newest().await?;
             install_via_disk_queue(&disk, header, state).await?;
         }
-        let loaded = disk.run(load_catalog).await.map_err(storage_read_error)?;
+        let loaded = disk.run(load_catalog).await?;
         let marker: Option<LastAppliedMarker> = decode_stored_value("applied marker", loaded.marker)?;
         let LastAppliedMarker { last, at } = marker.unwrap_or_default();
         let applied = AppliedState {
             membership: decode_stored_value("membership", loaded.membership)?.unwrap_or_default(),
-            state: Arc::new(loaded.state.map_err(storage_read_error)?),
+            state: Arc::new(loaded.state?),
             last,
             at,
         };
@@ -94,9 +94,9 @@ impl StateMachine {
     }
 
     /// Installs the newest snapshot, after a crash between receiving and installing it.
-    pub(crate) async fn install_newest_snapshot(&mut self) -> Result<(), StorageError> {
+    pub(crate) async fn install_newest_snapshot(&mut self) -> Result<(), LoadError> {
         let (header, state) = self.snapshots.read_newest().await?;
-        self.replace_state(header, state).await
+        Ok(self.replace_state(header, state).await?)
     }
 
     async fn replace_state(&mut self, header: SnapshotHeader, state: CatalogState) -> Result<(), StorageError> {
@@ -161,14 +161,14 @@ impl StateMachine {
     }
 }
 
-struct LoadedCatalog {
-    marker: Option<Vec<u8>>,
+pub(super) struct LoadedCatalog {
+    pub(super) marker: Option<Vec<u8>>,
     membership: Option<Vec<u8>>,
-    state: Result<CatalogState, RecordError>,
+    pub(super) state: Result<CatalogState, RecordError>,
 }
 
 /// Decodes the records as they are read, so that they are never in memory twice.
-fn load_catalog(engine: &dyn StorageEngine) -> Result<LoadedCatalog, EngineError> {
+pub(super) fn load_catalog(engine: &dyn StorageEngine) -> Result<LoadedCatalog, EngineError> {
     let (mut loader, mut failed) = (CatalogLoader::default(), None);
     engine.scan(DatabaseTable::Catalogue, &[RECORD_PREFIX], &mut |key, value| {
         let Some((&RECORD_PREFIX, key)) = key.split_first() else {
@@ -265,13 +265,15 @@ impl AsyncSnapshotStore {
         }))
     }
 
-    async fn read_newest(&self) -> Result<(SnapshotHeader, CatalogState), StorageError> {
+    async fn read_newest(&self) -> Result<(SnapshotHeader, CatalogState), LoadError> {
         let read = self.run_file_io(|store| match store.newest()? {
             Some((_, file)) => snapshot::read_snapshot(&mut snapshot::buffered_reader(file)).map(Some),
             None => Ok(None),
         });
-        let missing = "the file of a half-installed snapshot is missing; remove this node and add it again";
-        read.await?.ok_or_else(|| missing_snapshot_error(missing))
+        let missing = "the file of a half-installed snapshot is missing or damaged";
+        Ok(read
+            .await?
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, missing))?)
     }
 
     /// Saves a snapshot, retrying while the disk is full. Waiting only delays the log purge.

@@ -5,6 +5,7 @@ mod blob;
 mod directory;
 mod engine;
 mod files;
+mod hint;
 mod sled;
 
 use std::{path::PathBuf, sync::Arc};
@@ -16,6 +17,7 @@ pub use directory::DataDirectory;
 pub use engine::{DatabaseTable, EngineError, KeyValue, ScanVisitor, StorageEngine, WriteBatch};
 pub(crate) use files::{FileCursor, is_disk_full};
 pub use files::{FileSystem, StorageFile};
+pub(crate) use hint::HintFile;
 pub use sled::SledEngine;
 
 #[doc(hidden)]

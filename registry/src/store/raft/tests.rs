@@ -7,6 +7,7 @@ mod large;
 mod lossy;
 mod members;
 mod power_loss;
+mod rollback;
 mod store;
 mod torn;
 mod world;

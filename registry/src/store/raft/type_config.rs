@@ -36,6 +36,8 @@ pub(crate) type Membership = openraft::StoredMembership<u64, NodeAddresses>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, NodeAddresses>;
 pub(crate) type Snapshot = openraft::Snapshot<TypeConfig>;
 pub(crate) type StorageError = openraft::StorageError<u64>;
+/// An error at startup. Unlike [`StorageError`], it keeps the types of its causes, which tell whether data is damaged.
+pub(crate) type LoadError = Box<dyn std::error::Error + Send + Sync>;
 
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
 pub(crate) type InstallSnapshotRpcRequest = openraft::raft::InstallSnapshotRequest<TypeConfig>;
@@ -89,15 +91,11 @@ pub(crate) fn decode_versioned<T: DeserializeOwned>(what: &'static str, bytes: &
 }
 
 /// Decodes a value that may be missing from the database.
-#[expect(clippy::result_large_err, reason = "the error is openraft's, and ends the node")]
 pub(crate) fn decode_stored_value<T: DeserializeOwned>(
     what: &'static str,
     bytes: Option<Vec<u8>>,
-) -> Result<Option<T>, StorageError> {
-    bytes
-        .map(|bytes| decode_versioned(what, &bytes))
-        .transpose()
-        .map_err(storage_read_error)
+) -> Result<Option<T>, CodecError> {
+    bytes.map(|bytes| decode_versioned(what, &bytes)).transpose()
 }
 
 /// The index of a log entry, or 0 if there is none.

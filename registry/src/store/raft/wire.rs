@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     membership::{self, MembershipChange},
     propose::{self, ProposalFailure},
+    witness::MemberReport,
 };
 use crate::{
     measurements::{
@@ -60,6 +61,8 @@ pub(crate) enum NodeRequest {
     Diverted(Vec<String>),
     /// The outcomes that the sender's proxies have reported.
     Outcomes(Vec<ForwardedOutcomes>),
+    /// Queries the receiver's [`MemberReport`].
+    Report,
 }
 
 /// Borrowed form of [`NodeRequest`], with the same encoding.
@@ -93,6 +96,7 @@ pub(crate) enum NodeResponse {
     /// Endpoints ejected by the node's proxies.
     Ejected(Vec<ProxyEjections>),
     Recorded,
+    Report(MemberReport),
 }
 
 #[derive(Debug)]
@@ -113,6 +117,7 @@ tags!(NodeRequest {
     5 => Ejected,
     6 => Diverted(ids),
     7 => Outcomes(reports),
+    11 => Report,
 });
 
 tags!(NodeResponse {
@@ -124,6 +129,7 @@ tags!(NodeResponse {
     5 => Charged(standings),
     6 => Ejected(ejections),
     7 => Recorded,
+    11 => Report(report),
 });
 
 tags!(ReadIndexResponse {

@@ -131,7 +131,7 @@ pub(crate) async fn expire_objects(context: Arc<NodeContext>) {
         if !context.replica.position().is_leader {
             continue;
         }
-        let (view, now) = (context.views.load(), context.now());
+        let (view, now) = (context.views.load(), context.replica.clock_guard().earliest());
         retry_at.retain(|_, at| now < *at);
         let is_due = |parsed: &&Arc<ParsedObject>| {
             matches!(&parsed.rule, Spec::Expiry(expiry) if expiry.expires_at <= now)

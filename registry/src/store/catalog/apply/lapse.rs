@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys};
-use crate::store::catalog::{CatalogCommand, CommandReply, LeaseHolderId};
+use crate::store::catalog::{CLOCK_JUMP_LEVEL, CatalogCommand, CommandReply, LeaseHolderId};
 
 /// Expirations within this window are counted together. Longer than a lease, so that one network fault is one event.
 const MASS_LOSS_WINDOW: Duration = Duration::from_secs(30);
@@ -25,9 +25,13 @@ impl BatchTransaction<'_> {
         if count == 0 {
             return;
         }
-        let at = self.at;
+        let (at, level) = (self.at, self.state.level());
         let window = &mut self.region_metadata_mut().lapses;
         window.retain(|lapsed_at, _| at.since(*lapsed_at) < MASS_LOSS_WINDOW);
+        if level >= CLOCK_JUMP_LEVEL {
+            // What a clock that was ahead has recorded would otherwise count until that time comes.
+            window.retain(|lapsed_at, _| lapsed_at.since(at) < 2 * MASS_LOSS_WINDOW);
+        }
         window.entry(at).or_default().all += count;
     }
 

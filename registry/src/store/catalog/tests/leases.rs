@@ -124,6 +124,17 @@ fn mass_expiry_keeps_endpoints_unverified() {
 }
 
 #[test]
+fn expirations_under_a_clock_that_was_ahead_do_not_count_later() {
+    let mut world = TestCatalog::new("eu");
+    for n in 0..6 {
+        let (epoch, _) = world.attach(build_workload_lease(&format!("w{n}"), &["pay.shop"]));
+        world.at = if n < 4 { 1_000_000_000 } else { 1_000 };
+        world.apply_command(expire_lease_command(&format!("w{n}"), epoch));
+    }
+    assert_eq!(world.state.unverified_count(), 0);
+}
+
+#[test]
 fn expirations_accumulate_within_one_window() {
     let mut world = TestCatalog::new("eu");
     let mut epochs = Vec::new();

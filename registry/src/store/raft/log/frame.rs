@@ -168,6 +168,18 @@ pub(crate) fn scan_segment(bytes: &[u8], first: u64) -> SegmentScan {
     found
 }
 
+/// The payloads of all intact frames, including those after damaged bytes.
+pub(crate) fn find_intact_payloads(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut at = HEADER_BYTES;
+    std::iter::from_fn(move || {
+        let could_be_frame = |offset: &usize| (1..=*offset as u64).contains(&read_u64_at(bytes, offset + 8));
+        let mut offsets = (at..bytes.len()).filter(could_be_frame);
+        let (offset, payload) = offsets.find_map(|offset| Some((offset, decode_frame(&bytes[offset..])?.1)))?;
+        at = offset + FRAME_HEADER_BYTES + payload.len();
+        Some(payload)
+    })
+}
+
 /// Whether a valid later frame proves that the bytes at `at` were already durable.
 fn was_offset_durable(bytes: &[u8], at: usize) -> bool {
     let proves_durable = |offset: &usize| {

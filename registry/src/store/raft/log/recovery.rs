@@ -10,9 +10,22 @@ use super::{
     segment::{self, LOG_DIR, LogSegment, segment_path},
 };
 use crate::store::raft::{
-    storage::{FileSystem, StorageFile},
+    storage::{FileSystem, HintFile, StorageFile},
     type_config::LogId,
 };
+
+const DURABLE_MARK: &str = "log-end";
+
+/// An entry that the log has synced and not truncated since.
+pub(crate) fn read_durable_mark(files: &dyn FileSystem) -> io::Result<Option<LogId>> {
+    Ok(HintFile::open(files, DURABLE_MARK)?.read())
+}
+
+/// The unchecked contents of all segments, in no order.
+pub(crate) fn read_segment_files(files: &dyn FileSystem) -> io::Result<Vec<Vec<u8>>> {
+    let read = |name| read_whole_file(&*files.open(&format!("{LOG_DIR}/{name}"))?);
+    files.list(LOG_DIR)?.into_iter().map(read).collect()
+}
 
 /// Opens the log in a data directory, ignoring entries up to `purged`. Blocks while reading it.
 pub(crate) fn recover_log(
@@ -29,6 +42,7 @@ pub(crate) fn recover_log(
         purged,
         last: None,
         committed: 0,
+        durable_mark: HintFile::open(&*files, DURABLE_MARK).map_err(in_folder)?,
         broken: false,
         usage: Arc::default(),
         files,
@@ -112,7 +126,7 @@ fn recover_segment(
             file = name,
             at = found.end,
             bytes = last + 1,
-            "dropped an incomplete entry at the end of the log, left by a crash; it was never acknowledged"
+            "dropped unreadable bytes at the end of the log, left by an interrupted write or by damage"
         );
     }
     // Truncating releases the preallocated space, so zeros stay unless they pass a lowered size limit.

@@ -21,13 +21,13 @@ use crate::store::{
     catalog::LEVEL,
     raft::{
         applied::AppliedStateReader,
-        disk::{DiskQueue, ReplicaDisk},
+        disk::{DiskError, DiskQueue, ReplicaDisk},
         encoding,
         records::put_encoded_value,
         storage::{DatabaseTable, EngineError, StorageEngine, WriteBatch},
         type_config::{
-            LogId, RaftEntry, StorageError, TypeConfig, Vote, decode_stored_value, flatten_error, storage_read_error,
-            storage_write_error,
+            LoadError, LogId, RaftEntry, StorageError, TypeConfig, Vote, decode_stored_value, flatten_error,
+            storage_read_error, storage_write_error,
         },
     },
 };
@@ -74,15 +74,15 @@ impl LogStore {
         proven: Option<LogId>,
         limits: SegmentLimits,
         tasks: &TaskSupervisor,
-    ) -> Result<Self, StorageError> {
+    ) -> Result<Self, LoadError> {
         let purged = decode_stored_value("purge marker", read_meta_value(&disk, PURGED).await?)?;
         let files = Arc::clone(&disk.files);
         let log = DiskQueue::open("raft-log", disk.pace.as_ref(), tasks, move || {
             recover_log(files, purged, limits)
         });
-        let log = log.await.map_err(storage_read_error)?;
+        let log = log.await?;
         let known = log.run(|log| Ok::<_, LogError>((log.last(), log.committed()?, Arc::clone(log.usage()))));
-        let (last, committed, usage) = known.await.map_err(storage_read_error)?;
+        let (last, committed, usage) = known.await?;
         let known = LogStoreState {
             last,
             purged,
@@ -103,6 +103,10 @@ impl LogStore {
 
     pub(crate) fn last(&self) -> Option<LogId> {
         self.state.lock().last
+    }
+
+    pub(crate) async fn load_vote(&self) -> Result<Option<Vote>, LoadError> {
+        Ok(decode_stored_value("vote", read_meta_value(&self.disk, VOTE).await?)?)
     }
 
     /// Whether this node appends `entry` as leader: its saved vote is committed, for itself, and of the entry's term.
@@ -147,9 +151,8 @@ impl LogStore {
     }
 }
 
-async fn read_meta_value(disk: &ReplicaDisk, key: &'static [u8]) -> Result<Option<Vec<u8>>, StorageError> {
-    let bytes = disk.run(|engine| engine.get(DatabaseTable::Meta, key)).await;
-    bytes.map_err(storage_read_error)
+async fn read_meta_value(disk: &ReplicaDisk, key: &'static [u8]) -> Result<Option<Vec<u8>>, DiskError> {
+    disk.run(|engine| engine.get(DatabaseTable::Meta, key)).await
 }
 
 /// Writes the vote and purge marker for a database restored from a snapshot.
@@ -210,7 +213,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// A restarted leader must win a new term. Followers may hold entries that it had not flushed, and new entries in
     /// the old term would reuse their IDs.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let mut vote: Option<Vote> = decode_stored_value("vote", read_meta_value(&self.disk, VOTE).await?)?;
+        let stored = self.load_vote().await;
+        let mut vote = stored.map_err(|error| openraft::StorageIOError::read_vote(flatten_error(&*error)))?;
         if let Some(vote) = &mut vote {
             vote.committed &= vote.leader_id.node_id != self.node_id;
         }

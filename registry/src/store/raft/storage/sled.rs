@@ -12,10 +12,11 @@
 //!
 //! * The cache exceeds its configured capacity: see `cache_limit`.
 //!
-//! * One failed write requires a reopen, so disk space is preallocated.
+//! * One failed write requires a reopen, so disk space is preallocated. Opening needs space too: see `spares`.
 
 mod cache_limit;
 mod parts;
+mod spares;
 
 use std::{
     cell::Cell,
@@ -32,6 +33,7 @@ use self::{
 use super::{
     directory::{preallocate_file, sync_directory},
     engine::{DatabaseTable, EngineError, ScanVisitor, StorageEngine, WriteBatch},
+    files::is_disk_full,
 };
 
 /// The largest segment size that sled allows; cannot change once a database exists.
@@ -76,14 +78,22 @@ impl SledEngine {
     /// process.
     pub fn open(path: &Path) -> Result<Self, EngineError> {
         fs::create_dir_all(path).map_err(wrap_file_error(path))?;
-        delete_unfinished_snapshots(path).map_err(wrap_file_error(path))?;
+        spares::delete_unfinished_snapshots(path).map_err(wrap_file_error(path))?;
         let failed = wrap_database_error(path);
         let config = sled::Config::default()
             .path(path)
             .segment_size(SEGMENT_BYTES)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(Some(FLUSH_EVERY_MS));
-        let database = open_when_unlocked(&config).map_err(failed)?;
+
+        let mut opened = open_when_unlocked(&config);
+        for find_space in [spares::use_spare, spares::release_reserve] {
+            if matches!(&opened, Err(sled::Error::Io(error)) if is_disk_full(error)) && find_space(path).is_ok() {
+                opened = open_when_unlocked(&config);
+            }
+        }
+        let database = opened.map_err(failed)?;
+
         let tree = |name: &str| database.open_tree(name).map_err(failed);
         let split = |name: &str| LargeValueTree::open(tree(name)?).map_err(failed);
         let (meta, catalogue, cache_limiter) = (
@@ -174,6 +184,7 @@ impl StorageEngine for SledEngine {
         let path = self.path.join("db");
         let upto = self.file.metadata().map_err(wrap_file_error(&path))?.len() + RESERVE_BYTES;
         if self.reserved.get() != upto {
+            spares::preallocate_spares(&self.path).map_err(wrap_file_error(&self.path))?;
             preallocate_file(&self.file, upto).map_err(wrap_file_error(&path))?;
             self.reserved.set(upto);
         }
@@ -193,17 +204,6 @@ fn wrap_database_error(path: &Path) -> impl Fn(sled::Error) -> EngineError + Cop
         path: path.to_owned(),
         source: source.into(),
     }
-}
-
-/// Deletes sled's own half-written snapshot files.
-fn delete_unfinished_snapshots(path: &Path) -> io::Result<()> {
-    for file in fs::read_dir(path)? {
-        let file = file?;
-        if file.file_name().to_string_lossy().ends_with(".generating") {
-            fs::remove_file(file.path())?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -25,7 +25,10 @@ use crate::store::{
         CatalogCommand, CommandReply,
         testing::{build_workload_lease, init_command, parse_id},
     },
-    raft::{RaftReplica, propose, restore_snapshot, snapshot},
+    raft::{
+        RaftReplica, propose, restore_snapshot, snapshot,
+        storage::{DatabaseTable, SledEngine, StorageEngine, WriteBatch},
+    },
 };
 
 const MIB: u64 = 1 << 20;
@@ -135,7 +138,11 @@ impl SmallTmpfs {
 
     /// Uses up all free space, as another process might.
     fn fill(&self) {
-        let mut file = File::create(self.0.join("filler")).unwrap();
+        let mut file = File::options()
+            .append(true)
+            .create(true)
+            .open(self.0.join("filler"))
+            .unwrap();
         for part in [vec![1; 1 << 20], vec![1; 1 << 12]] {
             loop {
                 match file.write_all(&part) {
@@ -155,6 +162,27 @@ impl SmallTmpfs {
 impl Drop for SmallTmpfs {
     fn drop(&mut self) {
         let _ = Program::new("umount").arg("-l").arg(&self.0).output();
+    }
+}
+
+#[test]
+fn database_opens_on_a_full_disk_without_releasing_its_reserve() {
+    test_support::require!(Mount);
+    let dir = tempfile::tempdir().unwrap();
+    let small = SmallTmpfs::new(dir.path(), 64);
+    let path = small.0.join("db");
+    for start in 0..4 {
+        let engine = SledEngine::open(&path).unwrap();
+        if start == 0 {
+            engine.reserve().unwrap();
+        }
+        assert!(path.join("db").metadata().unwrap().blocks() * 512 >= 32 * MIB);
+        assert!((0..start).all(|key| engine.get(DatabaseTable::Meta, &[key]).unwrap().is_some()));
+        let mut writes = WriteBatch::default();
+        writes.put(vec![start], vec![1]);
+        engine.write(DatabaseTable::Meta, writes).unwrap();
+        engine.sync().unwrap();
+        small.fill();
     }
 }
 

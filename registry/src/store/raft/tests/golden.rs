@@ -211,6 +211,7 @@ fn add_request_samples(book: &mut GoldenFile) {
     let node_requests = samples!(crate::store::raft::wire::NodeRequest, {
         Propose => NodeRequest::Propose { commands: sample_commands().into_iter().map(|(_, command)| command).take(1).collect(), patience_ms: 5000 },
         Change => NodeRequest::Change(membership::MembershipChange::Add { id: 4, node: sample_addresses() }),
+        Report => NodeRequest::Report,
         Elect => NodeRequest::Elect,
         Level => NodeRequest::Level,
         Charge => NodeRequest::Charge(vec![sample_usage_report()]),
@@ -258,6 +259,7 @@ fn add_response_samples(book: &mut GoldenFile) {
         Proposed => NodeResponse::Proposed(Vec::new()),
         Changed => NodeResponse::Changed(Ok(())),
         NotLeader => NodeResponse::NotLeader,
+        Report => NodeResponse::Report(crate::store::raft::witness::MemberReport { last: Some(build_log_id(9)), held: [(2, build_log_id(8))].into(), can_lead: true }),
         Standing => NodeResponse::Standing,
         Recorded => NodeResponse::Recorded,
         Level => NodeResponse::Level(2),

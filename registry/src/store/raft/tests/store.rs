@@ -46,8 +46,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDirGuard> for TestStor
             SegmentLimits::for_log_size(1 << 20),
             &tasks,
         )
-        .await?;
-        let (machine, _) = StateMachine::open(disk, shelf, Arc::new(NoopPublisher)).await?;
+        .await
+        .unwrap();
+        let (machine, _) = StateMachine::open(disk, shelf, Arc::new(NoopPublisher)).await.unwrap();
         Ok((TempDirGuard { _folder: folder }, log, machine))
     }
 }

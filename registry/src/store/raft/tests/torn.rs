@@ -6,7 +6,7 @@ use openraft::CommittedLeaderId;
 
 use super::lossy::{LossyFileSystem, PowerLossMode};
 use crate::store::raft::{
-    log::{EncodedEntry, LogError, SegmentLimits, SegmentedLog, recover_log},
+    log::{EncodedEntry, LogError, SegmentLimits, SegmentedLog, read_durable_mark, recover_log},
     snapshot::{self, SnapshotStore},
     state_machine::build_snapshot_header,
     storage::FileSystem,
@@ -127,6 +127,10 @@ impl ExpectedLog {
     fn check_recovered_log(&self, disk: &LossyFileSystem, context: &str) {
         let mut log = open_log(disk, self.purged).unwrap_or_else(|error| panic!("{context}: {error}"));
         let (begin, last) = (self.purged.map_or(1, |purged| purged.index + 1), self.last_index());
+        assert!(
+            read_durable_mark(disk).unwrap() <= log.last(),
+            "{context}: a crash looks like damage"
+        );
         let found_last = log.last().map_or(0, |last| last.index);
         assert!(
             found_last >= last,
@@ -287,7 +291,7 @@ fn restart_keeps_the_zeros_unless_they_pass_the_segment_size() {
 }
 
 #[test]
-fn mid_log_corruption_fails_recovery_with_advice() {
+fn mid_log_corruption_fails_recovery_and_names_the_place() {
     let disk = LossyFileSystem::default();
     let mut log = open_log(&disk, None).unwrap();
     for index in 1..=20 {
@@ -306,10 +310,6 @@ fn mid_log_corruption_fails_recovery_with_advice() {
             .to_string();
         assert!(
             error.starts_with(&format!("log/{name} is damaged at byte 24")),
-            "{error}"
-        );
-        assert!(
-            error.contains("remove this node from the region and add it again"),
             "{error}"
         );
     }
