@@ -15,7 +15,7 @@ DIAGNOSIS_SECONDS = 14
 
 class RecoveryError(Exception):
     def __init__(self, rule: str, problems: list[str]) -> None:
-        self.violation = Violation(rule, f"after {SETUP_TIMEOUT_SECONDS:.0f} s, {'; '.join(problems[:3])}")
+        self.violation = Violation(rule, f"after {SETUP_TIMEOUT_SECONDS:.0f} s, {'; '.join(problems)}")
         super().__init__(str(self.violation))
 
 
