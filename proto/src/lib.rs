@@ -32,6 +32,10 @@ pub mod registry {
     /// Version 1.
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/isthmus.registry.v1.rs"));
+
+        /// Metadata key on the response to `PodAddresses.Resolve` without addresses: comma-separated CIDR blocks that
+        /// contain all pods of the cluster.
+        pub const POD_NETWORKS: &str = "isthmus-pod-networks";
     }
 }
 

@@ -119,8 +119,11 @@ async fn start_components(
     let is_captured_pod = workload.pod.is_some() && config.outbound.capture;
     let pod_dialer = workload.address.filter(|_| is_captured_pod).map(|own_address| {
         let source = RegistryPodSource::new(runtime.nodes.clone(), runtime.identity.clone(), config.cluster.clone());
+        let lookup = PodAddressLookup::spawn(source.clone(), runtime.subscription.connectivity(), &tasks, &metrics);
+        let networks = Arc::clone(&lookup.networks).follow(source, config.data_dir.join("pod-networks"));
+        tasks.spawn_until_shutdown("pod-networks", ExitPolicy::StopProcess, networks);
         PodAddressDialer {
-            lookup: PodAddressLookup::spawn(source, runtime.subscription.connectivity(), &tasks, &metrics),
+            lookup,
             own_address,
             inbound_port: inbound.address().port(),
         }

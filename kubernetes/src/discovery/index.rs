@@ -158,6 +158,12 @@ impl DiscoveryIndex {
         pods.max_by_key(|pod| (!pod.is_terminating, pod.resource_version))
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn list_pod_addresses(&self) -> Vec<IpAddr> {
+        self.pods_by_address.keys().copied().collect()
+    }
+
     /// Whether an address is that of a node on which a pod runs. Scans all pods.
     #[must_use]
     pub fn is_node_address(&self, address: IpAddr) -> bool {

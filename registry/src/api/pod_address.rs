@@ -1,22 +1,61 @@
 //! `isthmus.registry.v1.PodAddresses`: tells a sidecar which identity to expect at a pod's address. Answered from this
 //! node's own copy of the cluster's pods.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
 
-use mesh::model::ClusterId;
+use mesh::{model::ClusterId, runtime::clock};
+use parking_lot::Mutex;
 use proto::registry::v1::{self as pb, pod_addresses_server::PodAddresses};
-use tonic::{Request, Response, Status};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, metadata::AsciiMetadataValue};
 
 use crate::identity::pod_directory::PodDirectory;
 
 /// Maximum addresses per call.
 const ADDRESSES_MAX: usize = 256;
+/// More networks might not fit in a response's headers.
+const NETWORKS_MAX: usize = 128;
+/// Listing the networks reads all pods, and thousands of sidecars may start together.
+const NETWORKS_TTL: Duration = Duration::from_secs(5);
 
 pub(crate) struct PodAddressApi {
     /// The cluster that `directory` describes.
     pub(crate) cluster: ClusterId,
     /// `None` outside Kubernetes.
     pub(crate) directory: Option<Arc<dyn PodDirectory>>,
+    /// The last list of pod networks, and when it was made.
+    pub(crate) networks: Mutex<Option<(Instant, AsciiMetadataValue)>>,
+}
+
+impl PodAddressApi {
+    fn list_networks(&self, directory: &dyn PodDirectory) -> Option<AsciiMetadataValue> {
+        let cached = self.networks.lock().clone();
+        if let Some((_, networks)) = cached.filter(|(at, _)| at.elapsed() < NETWORKS_TTL) {
+            return Some(networks);
+        }
+        let networks: AsciiMetadataValue = format_networks(&directory.list_addresses().ok()?).parse().ok()?;
+        *self.networks.lock() = Some((clock::now(), networks.clone()));
+        Some(networks)
+    }
+}
+
+/// The blocks are much wider than a node's range, so that they also contain the pods of new nodes.
+fn format_networks(addresses: &[IpAddr]) -> String {
+    let to_network = |address: &IpAddr| match address {
+        IpAddr::V4(address) => (IpAddr::V4(address & Ipv4Addr::new(255, 255, 0, 0)), 16),
+        IpAddr::V6(address) => (IpAddr::V6(address & Ipv6Addr::from_bits(u128::MAX << 80)), 48),
+    };
+    let networks: BTreeSet<_> = addresses.iter().map(to_network).collect();
+    if networks.is_empty() || networks.len() > NETWORKS_MAX {
+        return "0.0.0.0/0,::/0".to_owned();
+    }
+    let blocks: Vec<_> = networks.iter().map(|(first, bits)| format!("{first}/{bits}")).collect();
+    blocks.join(",")
 }
 
 #[tonic::async_trait]
@@ -48,7 +87,14 @@ impl PodAddresses for PodAddressApi {
                 name: pod.name,
             }));
         }
-        Ok(Response::new(pb::ResolvePodsReply { pods }))
+
+        let mut response = Response::new(pb::ResolvePodsReply { pods });
+        if count == 0
+            && let Some(networks) = self.list_networks(directory.as_ref())
+        {
+            response.metadata_mut().insert(pb::POD_NETWORKS, networks);
+        }
+        Ok(response)
     }
 }
 
@@ -94,6 +140,7 @@ mod tests {
 
     async fn resolve(cluster: &str, addresses: &[&str]) -> Result<Vec<String>, Code> {
         let api = PodAddressApi {
+            networks: Mutex::default(),
             cluster: "eu-1".parse().unwrap(),
             directory: Some(Arc::new(FakeDirectory)),
         };
@@ -111,6 +158,17 @@ mod tests {
         let addresses = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
         assert_eq!(resolve("eu-1", &addresses).await.unwrap(), ["10.0.0.1 shop/db"]);
         assert_eq!(resolve("eu-2", &addresses).await, Ok(Vec::new()));
+    }
+
+    #[test]
+    fn networks_contain_every_pod_however_many_there_are() {
+        let addresses = ["10.244.1.5", "10.244.9.1", "100.64.3.4", "fd00:10:244:7::5"].map(|it| it.parse().unwrap());
+        assert_eq!(
+            format_networks(&addresses),
+            "10.244.0.0/16,100.64.0.0/16,fd00:10:244::/48"
+        );
+        let scattered: Vec<_> = (0..=255).map(|second| IpAddr::from([10, second, 0, 1])).collect();
+        assert_eq!(format_networks(&scattered), "0.0.0.0/0,::/0");
     }
 
     #[tokio::test]

@@ -171,6 +171,7 @@ fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, lease
     let certificates = CertificatesServer::new(CertificateApi(Arc::clone(context)));
     let applications = ApplicationCertificatesServer::new(api::ApplicationCertificateApi(Arc::clone(context)));
     let pod_addresses = PodAddressesServer::new(PodAddressApi {
+        networks: Default::default(),
         cluster: context.config.node.cluster.clone(),
         directory: context.pod_directory.clone(),
     });

@@ -16,6 +16,10 @@ pub trait PodDirectory: Send + Sync + 'static {
     fn pod_by_name(&self, namespace: &Namespace, name: &str) -> Result<Option<PodSnapshot>, PodDirectoryError>;
     /// Notifies whenever the result of [`Self::pod_by_name`] may have changed.
     fn watch_pod(&self, namespace: &Namespace, name: &str) -> watch::Receiver<()>;
+    /// The addresses for which [`Self::pod_by_address`] finds a pod.
+    fn list_addresses(&self) -> Result<Vec<IpAddr>, PodDirectoryError> {
+        Err(PodDirectoryError::NotSynced)
+    }
     /// Whether an address is the cluster IP of a Service.
     fn is_cluster_ip(&self, _address: IpAddr) -> Result<bool, PodDirectoryError> {
         Ok(false)

@@ -48,6 +48,13 @@ impl PodDirectory for WatchedPodDirectory {
         self.0.watch_pod(&ObjectName::new(namespace.as_str(), name))
     }
 
+    fn list_addresses(&self) -> Result<Vec<IpAddr>, PodDirectoryError> {
+        self.0.read(|index| {
+            require_listed(index, WatchedKind::Pods)?;
+            Ok(index.list_pod_addresses())
+        })
+    }
+
     fn is_cluster_ip(&self, address: IpAddr) -> Result<bool, PodDirectoryError> {
         self.0.read(|index| {
             require_listed(index, WatchedKind::Services)?;

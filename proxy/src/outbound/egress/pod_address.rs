@@ -5,6 +5,7 @@
 
 mod cache;
 mod lookup;
+mod networks;
 mod source;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -169,13 +170,14 @@ impl PodAddressDialer {
         pod: Option<&MeshedPod>,
         error: &PodDialError,
     ) -> bool {
+        let is_unknown = !self.lookup.cache.lock().had_no_pod(to.ip());
         let may_be_captured = match error {
             // The sidecar asks for a direct connection, or none runs.
             PodDialError::Unsupported | PodDialError::ConnectFailed => false,
-            // The firewall of a host outside the cluster drops packets too.
-            PodDialError::ConnectTimedOut => pod.is_some(),
-            // Another mesh's proxy may listen on that port.
-            PodDialError::Closed if pod.is_none() => !self.lookup.cache.lock().had_no_pod(to.ip()),
+            // The firewall of a host outside the cluster drops packets too, and another mesh's proxy may listen on that port.
+            PodDialError::ConnectTimedOut if pod.is_none() => is_unknown && self.lookup.networks.may_contain(to.ip()),
+            PodDialError::Closed if pod.is_none() => is_unknown,
+            PodDialError::ConnectTimedOut => true,
             // An earlier release has no other way to ask for a direct connection.
             PodDialError::Closed => self.lookup.cache.lock().has_connected(to.ip()),
             PodDialError::Handshake(_) | PodDialError::Revoked(_) => true,

@@ -1,6 +1,7 @@
 //! Serves the watches of sidecars, of which there are thousands. Each belongs to a few groups of [`Recipients`], each change is
 //! addressed to groups, and a commit wakes only their members.
 
+mod first_calls;
 mod rules;
 mod subscriber;
 

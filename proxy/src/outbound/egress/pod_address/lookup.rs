@@ -28,6 +28,7 @@ use tracing::{info, warn};
 
 use super::{
     cache::{CachedHolder, MeshedPod, PodAddressCache},
+    networks::PodNetworks,
     source::PodSource,
 };
 
@@ -58,6 +59,7 @@ pub(crate) struct PodAddressLookup {
     /// A leaf lock, taken only for new connections.
     pub(super) cache: Mutex<PodAddressCache>,
     pub(super) evicted: Counter,
+    pub(crate) networks: Arc<PodNetworks>,
     requests: QueueSender<LookupRequest>,
     contact: Arc<RegistryConnectivity>,
     /// Set from a failed call until a call succeeds.
@@ -82,6 +84,7 @@ impl PodAddressLookup {
         let lookup = Arc::new(Self {
             cache: Mutex::default(),
             evicted: metrics.counter("isthmus_pod_lookups_evicted_total", help, &[]),
+            networks: Arc::default(),
             requests,
             contact,
             is_failing: AtomicBool::new(false),

@@ -35,6 +35,7 @@ pub(crate) trait PodSource: Send + 'static {
 }
 
 /// Looks up pods at any registry node of the region.
+#[derive(Clone)]
 pub(crate) struct RegistryPodSource {
     nodes: RegistryNodes,
     identity: LocalIdentity,
@@ -51,6 +52,17 @@ impl RegistryPodSource {
             cluster,
             channel: None,
         }
+    }
+
+    /// Asks for the pod networks, only on the connection of the lease. An earlier release lists none.
+    pub(super) async fn fetch_networks(&self) -> Option<String> {
+        let mut client = PodAddressesClient::new(self.nodes.open_channel(&self.identity)?);
+        let call = client.resolve(pb::ResolvePodsRequest {
+            cluster: self.cluster.to_string(),
+            addresses: Vec::new(),
+        });
+        let response = tokio::time::timeout(TIMEOUTS.connect, call).await.ok()?.ok()?;
+        Some(response.metadata().get(pb::POD_NETWORKS)?.to_str().ok()?.to_owned())
     }
 
     /// Keeps the channel only if the call succeeds.

@@ -9,11 +9,12 @@ use mesh::{
     rules::ParsedObject,
 };
 
+use super::first_calls::{FirstCallInput, needs_full_rules};
 use crate::store::catalog::{CatalogState, ResourceChange};
 
 /// The objects that a commit changed, each with its new delivery. That of a removed object is empty.
 pub(super) struct RuleChanges {
-    deliveries: BTreeMap<ObjectId, RuleDelivery>,
+    deliveries: BTreeMap<ObjectId, (RuleDelivery, Option<(ServiceName, FirstCallInput)>)>,
     has_cluster_ips: bool,
 }
 
@@ -37,13 +38,14 @@ impl RuleChanges {
         let plan = |id: &ObjectId| match after.resource(&ResourceKey::Object(id.clone())) {
             Some(CatalogResource::Object(object)) => {
                 let is_local = Some(id.region()) == after.region();
-                let delivery = RuleDelivery::plan(&ParsedObject::parse(object), has_cluster_ips && is_local);
-                RuleDelivery {
-                    fact: delivery.fact.filter(|_| is_local),
-                    ..delivery
-                }
+                let parsed = ParsedObject::parse(object);
+                let mut delivery = RuleDelivery::plan(&parsed, has_cluster_ips && is_local);
+                delivery.fact = delivery.fact.filter(|_| is_local);
+                let first_call =
+                    FirstCallInput::extract(&parsed.rule, &delivery).filter(|_| !delivery.recipients.is_empty());
+                (delivery, first_call)
             }
-            _ => RuleDelivery::default(),
+            _ => Default::default(),
         };
         Self {
             deliveries: ids.into_iter().map(|id| (id.clone(), plan(id))).collect(),
@@ -59,12 +61,14 @@ pub(super) struct RuleIndex {
     /// The groups that need a service's rules because they have a routing rule that names it.
     routed_by: CountedSets<ServiceName, Recipients>,
     facts: CountedSets<Namespace, RuleFact>,
+    first_calls: CountedSets<ServiceName, FirstCallInput>,
     summaries: BTreeMap<ObjectId, ConfigObject>,
 }
 
 #[derive(Debug, Default)]
 struct IndexedObject {
     delivery: RuleDelivery,
+    first_call: Option<(ServiceName, FirstCallInput)>,
     /// Those of `delivery`, and those from [`RuleIndex::routed_by`].
     recipients: Vec<Recipients>,
 }
@@ -90,8 +94,16 @@ impl RuleIndex {
     pub(super) fn apply(&mut self, changes: RuleChanges, state: &CatalogState) -> Vec<(ResourceKey, Recipients)> {
         let mut changed: BTreeSet<_> = changes.deliveries.keys().cloned().collect();
         let (mut services, mut namespaces) = (BTreeSet::new(), BTreeSet::new());
-        for (id, new) in changes.deliveries {
+        for (id, (new, first_call)) in changes.deliveries {
             let object = self.objects.entry(id.clone()).or_default();
+            let old = std::mem::replace(&mut object.first_call, first_call);
+            for (first_call, count) in [(&object.first_call, 1), (&old, -1)] {
+                if let Some((service, input)) = first_call {
+                    self.first_calls.add(service, input, count);
+                    services.insert(Recipients::CallersOf(service.clone()));
+                }
+            }
+
             let old = std::mem::replace(&mut object.delivery, new);
             for (delivery, count) in [(&object.delivery, 1), (&old, -1)] {
                 for service in &delivery.services {
@@ -145,12 +157,15 @@ impl RuleIndex {
 
     /// Returns an object's old and new recipients.
     fn update_recipients(&mut self, id: &ObjectId) -> (BTreeSet<Recipients>, BTreeSet<Recipients>) {
-        let IndexedObject { delivery, recipients } = self.objects.remove(id).unwrap_or_default();
-        let (old, mut new) = (BTreeSet::from_iter(recipients), BTreeSet::new());
-        for group in &delivery.recipients {
+        let object = self.objects.remove(id).unwrap_or_default();
+        let (old, mut new) = (BTreeSet::from_iter(object.recipients), BTreeSet::new());
+        for group in &object.delivery.recipients {
             new.insert(group.clone());
             if let Recipients::CallersOf(service) = group {
                 new.extend(self.routed_by.get(service).cloned());
+                if needs_full_rules(&Vec::from_iter(self.first_calls.get(service))) {
+                    new.insert(Recipients::All);
+                }
             }
         }
         old.difference(&new)
@@ -159,7 +174,7 @@ impl RuleIndex {
             .for_each(|group| self.by_recipients.add(group, id, 1));
         if !new.is_empty() {
             let recipients = new.iter().cloned().collect();
-            self.objects.insert(id.clone(), IndexedObject { delivery, recipients });
+            self.objects.insert(id.clone(), IndexedObject { recipients, ..object });
         }
         (old, new)
     }

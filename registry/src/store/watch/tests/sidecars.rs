@@ -139,6 +139,10 @@ fn change_random_object(fixture: &mut WatchFixture, random: &mut fastrand::Rng) 
             "AuthorizationPolicy",
             json!({"selector": {"matchLabels": {"app": host.replace(".shop", "")}}}),
         ),
+        (
+            "DestinationRule",
+            json!({"host": host, "subsets": [{"name": "v1", "labels": {"app": "pay"}}]}),
+        ),
         ("ServiceSelector", build_selector()),
     ];
     let (kind, spec) = random.choice(choices).unwrap();
@@ -271,6 +275,30 @@ async fn first_call_without_the_registry_respects_unloaded_rules() {
             has_mutual_tls,
             "{spec}"
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sidecar_has_subset_routes_only_while_a_subset_covers_the_service() {
+    let mut fixture = WatchFixture::new();
+    fixture.attach("pay-1", &["pay.shop"]);
+    let routes = json!({"hosts": ["pay"], "http": [{"route": [{"destination": {"host": "pay", "subset": "v1"}}]}]});
+    fixture.set_object(("VirtualService", "shop", "pay"), Some(&routes));
+    let subsets = json!({"host": "pay", "subsets": [{"name": "v1", "labels": {"version": "v1"}}]});
+    fixture.set_object(("DestinationRule", "shop", "pay"), Some(&subsets));
+    let mut sidecar = Sidecar::start(&fixture.hub, BTreeSet::new()).await;
+
+    for (version, is_covered) in [("v2", false), ("v1", true), ("v2", false)] {
+        let mut selector = build_selector();
+        selector["selector"]["version"] = version.into();
+        fixture.set_object(("ServiceSelector", "shop", "pay"), Some(&selector));
+        sidecar.receive().await;
+
+        let mut target = build_target(&parse_id("pay.shop"));
+        target.subset = Some("v1".into());
+        let entry = route::build_cluster_ip_entry(&sidecar.view, &build_source(), &parse_id("eu.test"), &target);
+        assert_eq!(entry.is_some(), is_covered);
+        assert_eq!(sidecar.view.objects().count(), if is_covered { 3 } else { 1 });
     }
 }
 
