@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 pub(crate) use access::AccessCommand;
+pub(crate) use backups::{BackupCommand, ClusterRestoreArgs, SnapshotPodCommand};
 pub(crate) use cni::{CniAgentArgs, CniCommand};
 pub(crate) use daemon::{
     CaptureArgs, CaptureCommand, DaemonArgs, GatewayArgs, LogArgs, ProxyArgs, RegistryArgs, RegistryCommand,
@@ -34,6 +35,7 @@ pub(crate) use what_if::{WhatIfArgs, WhatIfEvent};
 pub(crate) use self::settings::ConfigSource;
 
 mod access;
+mod backups;
 mod cni;
 mod daemon;
 mod drill;

@@ -57,7 +57,7 @@ impl CommandContext {
     async fn identity(&self) -> CliResult<LocalIdentity> {
         let operator = self.resolved_options().await?;
         match self.tunnel.get() {
-            Some(tunnel) => Ok(tunnel.identity().clone()),
+            Some(tunnel) => Ok(tunnel.login.identity().clone()),
             None => connect::load_credentials(&operator.credentials),
         }
     }
@@ -76,7 +76,7 @@ impl CommandContext {
             return regions::resolve_credentials(&self.global);
         };
         let tunnel = self.tunnel.get_or_try_init(|| KubectlTunnel::open(context)).await?;
-        Ok(tunnel.override_options(&self.global))
+        Ok(tunnel.login.override_options(&self.global))
     }
 }
 

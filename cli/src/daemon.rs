@@ -29,6 +29,7 @@ use crate::{
 pub(crate) use self::config::widen_listeners;
 pub(crate) use self::{
     config::{load_gateway_config, load_proxy_config, load_registry_config},
+    pod::RestoreVolume,
     reload::parse_config,
 };
 
@@ -38,7 +39,7 @@ pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
     let stop = stop_on_signals()?;
     let mut settings = config::listen_on_pod_families(args.settings);
     let cluster = match args.kubernetes {
-        true => Some(pod::add_registry_config(&mut settings).await?),
+        true => Some(pod::add_registry_config(&mut settings, &stop).await?),
         false => None,
     };
     let (file, config) = ReloadableConfig::read(settings, registry::Config::parse)?;

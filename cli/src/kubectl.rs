@@ -33,6 +33,7 @@ use crate::{
 
 /// The registry's Service, to which `kubectl port-forward` connects.
 const SERVICE: &str = "service/isthmus-registry";
+pub(crate) const REGISTRY_PODS: &str = "--selector=app.kubernetes.io/name=isthmus-registry";
 const PORT: u16 = 15012;
 /// Timeout for each `kubectl` call, long enough for it to log in first.
 const KUBECTL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,22 +41,27 @@ const CANNOT_SPAWN: &str = "cannot run kubectl, which --context needs";
 
 /// A port-forward to the registry with temporary credentials. Dropping it ends both.
 pub(crate) struct KubectlTunnel {
+    pub(crate) login: TokenLogin,
+    _forward: PortForward,
+}
+
+/// An operator's temporary credentials, in exchange for a service account token.
+pub(crate) struct TokenLogin {
     credentials: TempDir,
     /// The operator's temporary certificate. Renewed automatically, because a failover drill may last a day.
     identity: LocalIdentity,
     address: String,
     tasks: TaskSupervisor,
-    _forward: PortForward,
 }
 
-impl Drop for KubectlTunnel {
+impl Drop for TokenLogin {
     fn drop(&mut self) {
         self.tasks.shutdown().trigger();
     }
 }
 
 /// A running `kubectl port-forward`. It ends when this is dropped or its standard output is closed.
-struct PortForward {
+pub(crate) struct PortForward {
     _process: Child,
     _stdout: Lines<BufReader<ChildStdout>>,
 }
@@ -67,12 +73,27 @@ impl KubectlTunnel {
         let (trust, token, forward) = tokio::join!(
             run_kubectl(context, &trust),
             create_token(context),
-            start_port_forward(context)
+            start_port_forward(context, SERVICE)
         );
         let trust = trust?;
         let (token, (forward, address)) = (token?, forward?);
         let trust = RegionTrust::from_config_map(&serde_json::from_str(&trust).or_fail()?).or_fail()?;
 
+        let login = TokenLogin::obtain(&trust, &token, address)
+            .await
+            .map_err(|error| match error.exit {
+                CliExitCode::Unreachable => error.with_hint(format!("isthmus --context {context} check")),
+                _ => error,
+            })?;
+        Ok(Self {
+            login,
+            _forward: forward,
+        })
+    }
+}
+
+impl TokenLogin {
+    pub(crate) async fn obtain(trust: &RegionTrust, token: &str, address: String) -> CliResult<Self> {
         let credentials = tempfile::tempdir()?;
         let token_file = credentials.path().join("token");
         fs::write(&token_file, token)?;
@@ -83,21 +104,22 @@ impl KubectlTunnel {
         let tasks = TaskSupervisor::new(Shutdown::default());
         let metrics = MetricsRegistry::default();
         let Ok(identity) = timeout(KUBECTL_TIMEOUT, obtain_identity(settings, &tasks, &metrics)).await else {
-            let text = format!("the registry of context {context} issued no certificate within {KUBECTL_TIMEOUT:?}");
-            let logs = format!("kubectl --context {context} --namespace {NAMESPACE} logs isthmus-registry-0");
-            return Err(CliError::unreachable(text).with_hint(logs));
+            let text = format!(
+                "the registry of region {} issued no certificate within {KUBECTL_TIMEOUT:?}",
+                trust.region
+            );
+            return Err(CliError::unreachable(text));
         };
         let identity = identity.map_err(|error| match error {
             ObtainIdentityError::PodRefused(_) => CliError::new(CliExitCode::Refused, error),
             _ => CliError::new(CliExitCode::Failed, error),
         })?;
-        fs::write(credentials.path().join(BUNDLE_FILE), trust.roots)?;
+        fs::write(credentials.path().join(BUNDLE_FILE), &trust.roots)?;
         Ok(Self {
             credentials,
             identity,
             address,
             tasks,
-            _forward: forward,
         })
     }
 
@@ -105,7 +127,7 @@ impl KubectlTunnel {
         &self.identity
     }
 
-    /// Returns `global` with this tunnel's address and credentials.
+    /// Returns `global` with the registry's address and these credentials.
     pub(crate) fn override_options(&self, global: &GlobalOptions) -> GlobalOptions {
         GlobalOptions {
             credentials: self.credentials.path().to_owned(),
@@ -115,7 +137,18 @@ impl KubectlTunnel {
     }
 }
 
-fn build_kubectl_command(context: &str) -> Command {
+pub(crate) async fn list_ready_registry_pods(context: &str) -> CliResult<Vec<String>> {
+    let output =
+        r#"--output=jsonpath={range .items[*]}{.metadata.name}={.status.conditions[?(@.type=="Ready")].status} {end}"#;
+    let pods = run_kubectl(context, &["get", "pods", REGISTRY_PODS, output]).await?;
+    Ok(pods
+        .split(' ')
+        .filter_map(|pod| pod.strip_suffix("=True"))
+        .map(str::to_owned)
+        .collect())
+}
+
+pub(crate) fn build_kubectl_command(context: &str) -> Command {
     let mut command = Command::new("kubectl");
     command.args(["--context", context, "--namespace", NAMESPACE]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -226,8 +259,8 @@ fn take_stdout(context: &str, arguments: &[&str], output: &Output) -> CliResult<
 }
 
 /// Forwards a free local port to the registry and returns its address.
-async fn start_port_forward(context: &str) -> CliResult<(PortForward, String)> {
-    let arguments = ["port-forward", SERVICE, &format!(":{PORT}")];
+pub(crate) async fn start_port_forward(context: &str, target: &str) -> CliResult<(PortForward, String)> {
+    let arguments = ["port-forward", target, &format!(":{PORT}")];
     let mut child = build_kubectl_command(context)
         .args(arguments)
         .spawn()
@@ -247,7 +280,7 @@ async fn start_port_forward(context: &str) -> CliResult<(PortForward, String)> {
     let output = timeout(KUBECTL_TIMEOUT, child.wait_with_output()).await;
     let output = output.map_err(timed_out)??;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let text = format!("kubectl --context {context} port-forward {SERVICE}: {}", stderr.trim());
+    let text = format!("kubectl --context {context} port-forward {target}: {}", stderr.trim());
     if KubectlFailure::classify(&stderr) == KubectlFailure::Forbidden {
         let mut error = KubectlFailure::Forbidden.into_error(context, text);
         error.exit = CliExitCode::Unreachable;

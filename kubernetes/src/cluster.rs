@@ -25,6 +25,7 @@ use mesh::{
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
+use sha2::{Digest, Sha256};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use tracing::warn;
@@ -42,6 +43,11 @@ pub const AUDIENCE: &str = "isthmus";
 pub const TOKEN_FILE: &str = "/var/run/secrets/isthmus/token";
 /// Name of the ConfigMap that marks the region as created and holds its identity and roots.
 pub const TRUST: &str = "isthmus-trust";
+/// Annotation of the registry's StatefulSet. While it is set, a starting pod waits instead of opening its volume.
+#[doc(hidden)]
+pub const RESTORING: &str = "isthmus.dev/restoring";
+#[doc(hidden)]
+pub const RESTORE_COMMAND: &str = "registry snapshot restore --backup latest";
 /// Annotation of the gateway and federation Services: the `host:port` that other regions connect to.
 pub(crate) const ADVERTISE: &str = "isthmus.dev/advertise";
 /// Key of the pod's name in the `extra` fields of a TokenReview.
@@ -108,10 +114,13 @@ impl RegionTrust {
     /// Parses the ConfigMap. The error names the missing or malformed key.
     pub fn from_config_map(map: &ConfigMap) -> Result<Self, KubeClusterError> {
         let data = map.data.as_ref();
-        let get = |key: &str| {
-            let value = data.and_then(|data| data.get(key)).map(String::as_str);
-            value.ok_or_else(|| KubeClusterError::Trust(format!("{key} is missing")))
-        };
+        Self::from_keys(|key| data?.get(key).cloned())
+    }
+
+    /// Like [`Self::from_config_map`], for example from the files of a volume.
+    #[doc(hidden)]
+    pub fn from_keys(read: impl Fn(&str) -> Option<String>) -> Result<Self, KubeClusterError> {
+        let get = |key: &str| read(key).ok_or_else(|| KubeClusterError::Trust(format!("{key} is missing")));
         fn prefix_error_with_key<T, E: ToString>(key: &str, value: Result<T, E>) -> Result<T, KubeClusterError> {
             value.map_err(|error| KubeClusterError::Trust(format!("{key}: {}", error.to_string())))
         }
@@ -119,8 +128,28 @@ impl RegionTrust {
             region: prefix_error_with_key("region", get("region")?.parse())?,
             cluster: prefix_error_with_key("cluster", get("cluster")?.parse())?,
             trust_domain: prefix_error_with_key("trust-domain", get("trust-domain")?.parse())?,
-            roots: get("roots.pem")?.to_owned(),
+            roots: get("roots.pem")?,
         })
+    }
+
+    /// Each root as PEM.
+    #[doc(hidden)]
+    pub fn split_roots(&self) -> impl Iterator<Item = &str> {
+        self.roots
+            .trim()
+            .split_inclusive("-----END CERTIFICATE-----")
+            .map(str::trim)
+    }
+
+    /// Eight hexadecimal digits that change with the roots.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        Sha256::digest(&self.roots)
+            .iter()
+            .take(4)
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 
     fn to_config_map_data(&self) -> BTreeMap<String, String> {
@@ -340,6 +369,12 @@ impl KubeClusterClient {
         let set = set.filter(|set| set.metadata.deletion_timestamp.is_none());
         let replicas = set.and_then(|set| set.spec?.replicas);
         Ok(replicas.is_some_and(|replicas| i64::from(replicas) <= i64::from(ordinal) && replicas > 0))
+    }
+
+    #[doc(hidden)]
+    pub async fn is_restoring(&self) -> Result<bool, KubeClusterError> {
+        let set = with_api_timeout(self.system_namespace_api::<StatefulSet>().get_opt("isthmus-registry")).await?;
+        Ok(set.is_some_and(|set| set.annotations().contains_key(RESTORING)))
     }
 
     /// A mesh Service's external address: the advertised one, its load balancer, this pod's node and the NodePort, or

@@ -9,7 +9,9 @@ use mesh::identity::system::NAMESPACE;
 use serde_json::json;
 use thiserror::Error;
 
-pub use check::{CheckError, CheckSeverity, InstallFinding, check_cluster, warn_about_open_federation_port};
+pub use check::{
+    CheckError, CheckSeverity, InstallFinding, check_cluster, check_connections, warn_about_open_federation_port,
+};
 pub use coredns::{CorednsError, render_coredns_config};
 pub use values::ChartValues;
 
@@ -30,7 +32,7 @@ macro_rules! embed_templates {
 const HELPERS: (&str, &str) = embed_templates!["_helpers.tpl"][0];
 
 /// The chart's templates, in the order in which their objects are applied.
-const TEMPLATES: [(&str, &str); 14] = embed_templates![
+const TEMPLATES: [(&str, &str); 15] = embed_templates![
     "crds.yaml",
     "peers.yaml",
     "mcs.yaml",
@@ -39,6 +41,7 @@ const TEMPLATES: [(&str, &str); 14] = embed_templates![
     "ingress.yaml",
     "network-policies.yaml",
     "registry.yaml",
+    "backup.yaml",
     "gateway.yaml",
     "cni.yaml",
     "controller.yaml",
@@ -106,7 +109,7 @@ mod tests {
         api::{
             admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration},
             apps::v1::{Deployment, StatefulSet},
-            core::v1::{Namespace, Service, ServiceAccount},
+            core::v1::{Namespace, PersistentVolumeClaim, Service, ServiceAccount},
             networking::v1::NetworkPolicy,
             policy::v1::PodDisruptionBudget,
             rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding},
@@ -128,7 +131,7 @@ mod tests {
     ];
 
     /// Every value that a cluster with a security team is likely to need.
-    const HARDENED: [&str; 13] = [
+    const HARDENED: [&str; 15] = [
         "image.digest=sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
         r#"federation.service.annotations={"networking.gke.io/load-balancer-type":"Internal"}"#,
         r#"federation.service.loadBalancerSourceRanges=["10.0.0.0/8","2001:db8::/32"]"#,
@@ -138,6 +141,8 @@ mod tests {
         "gateway.service.type=ClusterIP",
         "gateway.advertise=[2001:db8::7]:15443",
         "networkPolicy.enabled=true",
+        "backup.enabled=true",
+        "backup.class=encrypted",
         r#"networkPolicy.peers=[{"ipBlock":{"cidr":"10.0.0.0/8"}}]"#,
         r#"rbac.viewers=[{"kind":"Group","name":"developers"}]"#,
         r#"podAnnotations={"example.com/team":"sre"}"#,
@@ -369,13 +374,13 @@ mod tests {
     /// Checks the requirements of the `restricted` Pod Security level.
     #[test]
     fn pods_run_unprivileged() {
-        let objects = render_test_install(ChartValues::default(), &[]);
+        let objects = render_test_install(ChartValues::default(), &["backup.enabled=true"]);
         let pods: Vec<_> = objects
             .values()
             .map(|object| &object["spec"]["template"]["spec"])
             .filter(|pod| pod.is_object())
             .collect();
-        assert_eq!(pods.len(), 4);
+        assert_eq!(pods.len(), 5);
         for pod in pods {
             assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
             assert_eq!(pod["securityContext"]["seccompProfile"]["type"], "RuntimeDefault");
@@ -421,6 +426,7 @@ mod tests {
                 "MutatingWebhookConfiguration" => round_trip_object::<MutatingWebhookConfiguration>(&object),
                 "Namespace" => round_trip_object::<Namespace>(&object),
                 "NetworkPolicy" => round_trip_object::<NetworkPolicy>(&object),
+                "PersistentVolumeClaim" => round_trip_object::<PersistentVolumeClaim>(&object),
                 "PodDisruptionBudget" => round_trip_object::<PodDisruptionBudget>(&object),
                 "Role" => round_trip_object::<Role>(&object),
                 "RoleBinding" => round_trip_object::<RoleBinding>(&object),
@@ -461,6 +467,7 @@ mod tests {
             "nodeSelector",
             "signer",
             "certificates",
+            "backup",
         ];
         helm.args(absent.map(|key| format!("--set={key}=null")));
         let output = helm.output().unwrap();
@@ -468,6 +475,40 @@ mod tests {
         let objects = parse_objects_by_name(&String::from_utf8(output.stdout).unwrap());
         let controller = objects["Deployment isthmus-controller"].to_string();
         assert!(!controller.contains("--set=sidecar."), "{controller}");
+    }
+
+    #[test]
+    fn backups_can_be_enabled_with_reused_values() {
+        test_support::require!(Tool("helm"));
+        let mut helm = Command::new("helm");
+        helm.args(["template", "isthmus", CHART, "--namespace", NAMESPACE]);
+        helm.args(["--kube-version=1.33.0", "--set=region=eu,backup.enabled=true"]);
+        let absent = ["interval", "keep", "size", "class", "existingClaim", "resources"];
+        helm.args(absent.map(|key| format!("--set=backup.{key}=null")));
+        let theirs = parse_objects_by_name(&String::from_utf8(helm.output().unwrap().stdout).unwrap());
+
+        let ours = render_test_install(ChartValues::default(), &["backup.enabled=true", "backup.resources={}"]);
+        let (pod, claim) = ("Deployment isthmus-backup", "PersistentVolumeClaim isthmus-backup");
+        assert_eq!(
+            theirs[pod]["spec"]["template"]["spec"],
+            ours[pod]["spec"]["template"]["spec"]
+        );
+        assert_eq!(theirs[claim]["spec"], ours[claim]["spec"]);
+    }
+
+    #[test]
+    fn backups_can_use_an_existing_claim_and_keep_at_least_one() {
+        let objects = render_test_install(
+            ChartValues::default(),
+            &["backup.enabled=true", "backup.existingClaim=nfs"],
+        );
+        assert!(!objects.contains_key("PersistentVolumeClaim isthmus-backup"));
+        assert!(
+            objects["Deployment isthmus-backup"]
+                .to_string()
+                .contains(r#""claimName":"nfs""#)
+        );
+        assert!(ChartValues::default().set("backup.keep=0").is_err());
     }
 
     #[test]

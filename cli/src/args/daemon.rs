@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::args::ConfigSource;
+use crate::args::{BackupCommand, ClusterRestoreArgs, ConfigSource};
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -54,14 +54,19 @@ pub(crate) enum SnapshotCommand {
         /// The file to write
         file: PathBuf,
     },
-    /// Restore the catalog from FILE into a stopped node's empty data directory
+    /// Restore the catalog from FILE into a stopped node's empty data directory, or into the cluster in --context
     Restore {
         /// A file written by `snapshot save`
-        file: PathBuf,
+        #[arg(required_unless_present = "backup")]
+        file: Option<PathBuf>,
         /// Configuration file of the restored region's first node
-        #[arg(long, value_name = "FILE")]
-        config: PathBuf,
+        #[arg(long, value_name = "FILE", requires = "file")]
+        config: Option<PathBuf>,
+        #[command(flatten)]
+        cluster: ClusterRestoreArgs,
     },
+    #[command(flatten)]
+    Backups(BackupCommand),
 }
 
 #[derive(Debug, Args)]

@@ -66,14 +66,16 @@ pub(crate) async fn diagnose_region(context: &CommandContext) -> CliResult<Docto
 }
 
 pub(super) async fn run(context: &CommandContext) -> CliResult {
-    let mut findings = diagnose_region(context).await?.findings;
-    if let Some(name) = &context.global.context {
-        findings.extend(cluster::diagnose_cluster(name).await);
-    }
+    let (findings, reached) = match &context.global.context {
+        Some(name) => Box::pin(cluster::diagnose_cluster(context, name)).await?,
+        None => (diagnose_region(context).await?.findings, Ok(())),
+    };
     let worst = findings.iter().map(|finding| finding.level).max();
     let verdict = worst.unwrap_or(FindingSeverity::Ok);
     let report = DoctorReport { verdict, findings };
     context.print_output(&report, |report| suggest_next(render_findings(&report.findings), "top"))?;
+    reached?;
+
     let faults = report.findings.iter().filter(|one| one.level == FindingSeverity::Fault);
     let mut names: Vec<&str> = faults.map(|finding| finding.name).collect();
     let count = names.len();

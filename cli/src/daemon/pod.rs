@@ -4,6 +4,7 @@
 mod cert_manager;
 mod config_cache;
 mod directory;
+mod restore;
 mod shared;
 
 use std::{sync::Arc, time::Duration};
@@ -24,8 +25,8 @@ use registry::{
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-pub(crate) use self::shared::run_shared_proxy_pod;
 use self::{cert_manager::build_signer, config_cache::ClusterConfigCache, directory::WatchedPodDirectory};
+pub(crate) use self::{restore::RestoreVolume, shared::run_shared_proxy_pod};
 use crate::{
     args::ConfigSource,
     failure::{CliError, CliExitCode, CliResult, OrFail},
@@ -70,11 +71,17 @@ fn to_registry_identity(
     })
 }
 
-/// Connects to the cluster and adds the federation address to a registry node's configuration.
-pub(crate) async fn add_registry_config(settings: &mut ConfigSource) -> CliResult<Arc<KubeClusterClient>> {
+/// Connects to the cluster and adds the federation address to a registry node's configuration. Waits for the end of
+/// a restore.
+pub(crate) async fn add_registry_config(
+    settings: &mut ConfigSource,
+    stop: &Shutdown,
+) -> CliResult<Arc<KubeClusterClient>> {
     let cluster = KubeClusterClient::in_cluster().await.or_fail()?;
     let cache = ClusterConfigCache::for_config(settings)?;
-    settings.set.extend(match cluster.external_address(FEDERATION).await {
+    let address = cluster.external_address(FEDERATION).await;
+    let reachable = address.is_ok().then_some(&cluster);
+    settings.set.extend(match address {
         Ok(address) => cache.store(
             address
                 .iter()
@@ -86,6 +93,11 @@ pub(crate) async fn add_registry_config(settings: &mut ConfigSource) -> CliResul
             cache.load().unwrap_or_default()
         }
     });
+
+    let restored = stop
+        .run_until_triggered(Box::pin(restore::wait_for_restore(reachable, settings)))
+        .await;
+    restored.ok_or_else(|| CliError::failed("stopped before the node started"))??;
     Ok(Arc::new(cluster))
 }
 
@@ -111,7 +123,6 @@ pub(crate) async fn run_registry_pod(
         signer: build_signer(&cluster, &config),
         ..NodeEnvironment::real(&config)
     };
-    let is_invited = invitation.is_some();
     let known = config.clone();
     let own = Shutdown::default();
     let starting = Box::pin(registry::start_on(machine, config, invitation, own.clone()));
@@ -119,11 +130,9 @@ pub(crate) async fn run_registry_pod(
         return Ok(());
     };
     let running = started.map_err(|error| match &error {
-        registry::RegistryNodeError::Unreachable { .. } if is_invited => failed(error).with_hint(format!(
-            "if the volumes of all registry nodes are lost, restore a snapshot, or delete ConfigMap {} \
-             to recreate the region",
-            cluster::TRUST
-        )),
+        registry::RegistryNodeError::Unreachable { .. }
+        | registry::RegistryNodeError::Replica(_)
+        | registry::RegistryNodeError::Spoiled { .. } => failed(error).with_hint(advise_restore()),
         _ => failed(error),
     })?;
     info!(node = %running.node, addresses = ?running.addresses, "registry node started");
@@ -140,6 +149,14 @@ pub(crate) async fn run_registry_pod(
         return registry::forget_node(&known).map_err(failed);
     }
     finished.map_err(failed)
+}
+
+fn advise_restore() -> String {
+    format!(
+        "if most registry volumes are lost or damaged, run `isthmus --context NAME {}`, or pass a file: \
+         docs/guides/kubernetes-backups.md",
+        cluster::RESTORE_COMMAND
+    )
 }
 
 /// Whether the StatefulSet was scaled down and this pod will not return. Its node would otherwise remain a dead voter.
@@ -186,7 +203,7 @@ async fn create_or_join_region(
             Ok(Some(trust)) => {
                 let addresses = list_sibling_addresses(&config.advertise.raft);
                 let pod = trust.pod_join_config().or_fail()?;
-                info!(region = %trust.region, "joining the region");
+                info!(region = %trust.region, "joining the region with an empty volume; {}", advise_restore());
                 return Ok(Some(NodeJoinCredential::Pod { pod, addresses }));
             }
             Ok(None) if parse_pod_ordinal(&config.advertise.raft).is_none_or(|(_, ordinal, _)| ordinal == 0) => {

@@ -33,6 +33,20 @@ registry:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
 
+# Snapshots of the registry, on a volume of their own. They contain the CA's private key. See docs/guides/kubernetes-backups.md.
+backup:
+  enabled: false
+  interval: 1h
+  # How many to keep. The last one from before each change of the roots also stays.
+  keep: 48
+  size: 2Gi
+  # Choose an encrypted StorageClass that does not fail together with the registry's. Defaults to the cluster's default.
+  class: ""
+  # A PersistentVolumeClaim in isthmus-system to use instead of creating one.
+  existingClaim: ""
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+
 # The registry's certificates.lifetime, rotation.publish_wait and rotation.withdraw_wait, such as 1h. Empty keeps the default.
 certificates:
   lifetime: ""

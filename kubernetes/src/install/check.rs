@@ -3,6 +3,7 @@
 
 mod admission;
 mod components;
+mod connections;
 mod egress_gateway;
 mod exposure;
 mod finding;
@@ -80,6 +81,16 @@ pub async fn check_cluster(context: Option<&str>) -> Result<Vec<InstallFinding>,
         }
     }
     Ok(findings)
+}
+
+/// Compares the cluster's pods with the names of all registry nodes' subscribers.
+#[doc(hidden)]
+pub async fn check_connections(context: &str, subscribers: &[&str]) -> Result<Vec<InstallFinding>, CheckError> {
+    let client = client_for_context(Some(context)).await?;
+    Ok(or_unknown(
+        "connections",
+        connections::compare_pods(client, subscribers).await,
+    ))
 }
 
 async fn check_webhooks(client: &Client, mutating: &MutatingWebhookConfiguration) -> Vec<InstallFinding> {

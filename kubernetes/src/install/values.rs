@@ -131,7 +131,7 @@ fn parse_value(given: &str, rule: &Value) -> Result<Value, String> {
     Ok(value)
 }
 
-/// Whether a value has the `maximum` and `pattern` of its schema, and its members the type and constraints of theirs.
+/// Whether a value has the range and `pattern` of its schema, and its members the type and constraints of theirs.
 fn satisfies_constraints(value: &Value, rule: &Value) -> bool {
     let is_member_valid = |member: &Value, rule: &Value| match rule["type"].as_str() {
         Some("string") if !member.is_string() => false,
@@ -139,9 +139,10 @@ fn satisfies_constraints(value: &Value, rule: &Value) -> bool {
         _ => satisfies_constraints(member, rule),
     };
     match value {
-        Value::Number(number) => rule["maximum"]
-            .as_u64()
-            .is_none_or(|most| number.as_u64() <= Some(most)),
+        Value::Number(number) => {
+            let (least, most) = (rule["minimum"].as_u64(), rule["maximum"].as_u64());
+            number.as_u64() >= least && (most.is_none() || number.as_u64() <= most)
+        }
         Value::String(text) => {
             let pattern = rule["pattern"].as_str().and_then(|pattern| Regex::new(pattern).ok());
             pattern.is_none_or(|pattern| pattern.is_match(text))

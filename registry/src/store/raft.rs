@@ -62,7 +62,7 @@ pub(crate) use salvage::salvage_replica;
 pub use seams::{RaftDebugState, ReplicaEnv};
 pub use service::{JoinHandler, RaftGrpcService};
 pub use settings::RaftConfig;
-pub use snapshot::SnapshotError;
+pub use snapshot::{SnapshotError, read_snapshot_roots};
 pub use transport::{RaftMethod, RaftTransport, RaftTransportError, TargetNode};
 pub(crate) use wire::{NodeRequestRef, NodeResponse};
 

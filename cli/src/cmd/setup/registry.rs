@@ -2,14 +2,13 @@
 
 use std::{
     fs,
-    io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
-use proto::admin::v1::{CreateNodeTokenRequest, RemoveNodeRequest, SaveSnapshotRequest};
-use registry::raft::inspect_snapshot;
+use proto::admin::v1::{CreateNodeTokenRequest, RemoveNodeRequest};
 use serde::Serialize;
 
+use super::{backups, cluster_restore, snapshot_file::save_snapshot};
 use crate::{
     args::{RegistryCommand, SnapshotCommand},
     cmd::CommandContext,
@@ -22,9 +21,15 @@ pub(crate) async fn run(context: &CommandContext, command: RegistryCommand) -> C
     match command {
         RegistryCommand::Init { config } => init_registry(context, &config).await,
         RegistryCommand::Snapshot(SnapshotCommand::Save { file }) => save_snapshot(context, &file).await,
-        RegistryCommand::Snapshot(SnapshotCommand::Restore { file, config }) => {
-            restore_snapshot(context, &file, &config).await
+        RegistryCommand::Snapshot(SnapshotCommand::Restore {
+            file: Some(file),
+            config: Some(config),
+            ..
+        }) => restore_snapshot(context, &file, &config).await,
+        RegistryCommand::Snapshot(SnapshotCommand::Restore { file, cluster, .. }) => {
+            Box::pin(cluster_restore::run(context, file, cluster)).await
         }
+        RegistryCommand::Snapshot(SnapshotCommand::Backups(command)) => Box::pin(backups::run(context, command)).await,
         RegistryCommand::NodeToken { ttl } => {
             let (client, ttl_seconds) = (context.connect_client().await?, ttl.as_secs().max(1));
             let token = rpc!(client.create_node_token(CreateNodeTokenRequest { ttl_seconds })).await?;
@@ -69,52 +74,6 @@ async fn init_registry(context: &CommandContext, path: &Path) -> CliResult {
             initialized.credentials.display(),
         )
     })
-}
-
-#[derive(Serialize)]
-struct SavedSnapshot {
-    file: PathBuf,
-    bytes: u64,
-    region: String,
-    revision: u64,
-    records: usize,
-}
-
-async fn save_snapshot(context: &CommandContext, file: &Path) -> CliResult {
-    let client = context.connect_client().await?;
-    let read = client.read_options();
-    let mut stream = rpc!(client.save_snapshot(SaveSnapshotRequest { read })).await?;
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = dir.unwrap_or(Path::new("."));
-    // Write to the target's directory, so that the final rename is atomic.
-    let mut part = tempfile::NamedTempFile::new_in(dir).or_fail_with(format!("cannot write in {}", dir.display()))?;
-    let mut bytes = 0;
-    while let Some(chunk) = receive_with_timeout(context, &mut stream).await? {
-        part.write_all(&chunk.data)?;
-        bytes += chunk.data.len() as u64;
-    }
-    part.as_file().sync_all()?;
-    // A node that stops midway ends the stream without an error, so verify the snapshot.
-    let inspected = inspect_snapshot(io::BufReader::new(part.reopen()?))
-        .or_fail_with("the snapshot is incomplete; nothing was saved, try again")?;
-    let persisted = part.persist(file).map_err(|error| error.error);
-    persisted.or_fail_with(format!("cannot write {}", file.display()))?;
-    let saved = SavedSnapshot {
-        file: file.to_owned(),
-        bytes,
-        region: inspected.region.map(|region| region.to_string()).unwrap_or_default(),
-        revision: inspected.revision.0,
-        records: inspected.records,
-    };
-    context.print_output(&saved, |saved| {
-        let (region, revision, records, file) = (&saved.region, saved.revision, saved.records, file.display());
-        format!("saved region {region} at revision {revision}: {records} records, {bytes} bytes in {file}, verified")
-    })
-}
-
-async fn receive_with_timeout<T>(context: &CommandContext, stream: &mut tonic::Streaming<T>) -> CliResult<Option<T>> {
-    let message = tokio::time::timeout(context.global.timeout, stream.message()).await;
-    Ok(message.map_err(|_| CliError::unreachable("the registry stopped sending; nothing was saved"))??)
 }
 
 async fn restore_snapshot(context: &CommandContext, file: &Path, path: &Path) -> CliResult {

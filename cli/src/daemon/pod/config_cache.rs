@@ -10,15 +10,22 @@ use tracing::warn;
 
 use crate::{args::ConfigSource, failure::CliResult};
 
+pub(super) fn find_data_dir(settings: &ConfigSource) -> CliResult<PathBuf> {
+    let text: toml::Table = settings.merged_toml()?.parse().unwrap_or_default();
+    Ok(text
+        .get("data_dir")
+        .and_then(toml::Value::as_str)
+        .unwrap_or_default()
+        .into())
+}
+
 /// A file with the `KEY=VALUE` overrides that were last obtained from the cluster.
 pub(super) struct ClusterConfigCache(PathBuf);
 
 impl ClusterConfigCache {
     /// Opens the cache in the configured `data_dir`.
     pub(super) fn for_config(settings: &ConfigSource) -> CliResult<Self> {
-        let text: toml::Table = settings.merged_toml()?.parse().unwrap_or_default();
-        let dir = text.get("data_dir").and_then(toml::Value::as_str).unwrap_or_default();
-        Ok(Self::in_dir(Path::new(dir)))
+        Ok(Self::in_dir(&find_data_dir(settings)?))
     }
 
     pub(super) fn in_dir(dir: &Path) -> Self {

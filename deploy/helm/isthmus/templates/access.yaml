@@ -25,7 +25,7 @@ kind: ServiceAccount
 metadata: {name: shared-proxy, namespace: isthmus-system, labels: { {{- include "isthmus.labels" . }}}}
 automountServiceAccountToken: false
 ---
-# No pod uses this account. Users who can create tokens for it are the region's operators.
+# Only the backup pod uses this account. Users who can create tokens for it are the region's operators.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: operator, namespace: isthmus-system, labels: { {{- include "isthmus.labels" . }}}}
@@ -59,7 +59,7 @@ kind: Role
 metadata: {name: isthmus-registry, namespace: isthmus-system, labels: { {{- include "isthmus.labels" . }}}}
 rules:
   - {apiGroups: [""], resources: [services], verbs: [get]}
-  # A registry node leaves the region when the StatefulSet is scaled down.
+  # A registry node leaves the region when the StatefulSet is scaled down, and waits while it is marked for a restore.
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [isthmus-registry], verbs: [get]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [isthmus-trust], verbs: [get, update]}
   # RBAC cannot restrict `create` by resource name.

@@ -17,7 +17,7 @@ use mesh::{
 };
 
 use super::finding::{CheckResult, CheckSeverity, InstallFinding};
-use crate::cluster::{RegionTrust, with_api_timeout};
+use crate::cluster::{KubeClusterClient, RESTORE_COMMAND, RESTORING, RegionTrust, with_api_timeout};
 
 /// A Lease that was renewed this recently has a holder, or another replica is about to take it over.
 const LEASE_AGE_MAX: Duration = Duration::from_secs(60);
@@ -30,9 +30,39 @@ pub(super) async fn check_components(client: &Client) -> CheckResult {
     let pods = Api::<Pod>::namespaced(client.clone(), NAMESPACE);
     let pods = with_api_timeout(pods.list(&ours)).await?.items;
     let has_pods = |component: &&str| pods.iter().any(|pod| belongs_to_component(pod, component));
-    let optional = [SHARED_PROXY, "cni"].into_iter().filter(has_pods);
+    let optional = [SHARED_PROXY, "cni", "backup"].into_iter().filter(has_pods);
     let components = ["registry", "gateway", "controller"].into_iter().chain(optional);
-    Ok(components.map(|component| check_pods_ready(component, &pods)).collect())
+    let mut findings: Vec<_> = components.map(|component| check_pods_ready(component, &pods)).collect();
+    findings.extend(check_registry_data(client, &pods).await);
+    Ok(findings)
+}
+
+/// Names the way back for an unfinished restore, and for a region that has no majority of ready registry pods.
+async fn check_registry_data(client: &Client, pods: &[Pod]) -> Option<InstallFinding> {
+    let cluster = KubeClusterClient::with_client(client.clone());
+    if cluster.is_restoring().await.unwrap_or(false) {
+        let seen = "a restore has begun and not ended, so registry pods do not start";
+        let next = format!(
+            "wait for it, repeat it, or cancel it: kubectl annotate --namespace {NAMESPACE} statefulset/isthmus-registry {RESTORING}-"
+        );
+        return Some(InstallFinding::new(CheckSeverity::Fault, "restore", seen, next));
+    }
+
+    let nodes = pods.iter().filter(|pod| belongs_to_component(pod, "registry"));
+    let (ready, others): (Vec<_>, Vec<_>) = nodes.partition(|pod| is_pod_ready(pod));
+    let unready = others.first().filter(|_| ready.len() <= others.len())?.name_any();
+    let region = cluster.fetch_trust().await.ok()??.region;
+    let seen = format!("region {region} exists, but has no majority of ready registry pods");
+    let next = format!(
+        "if `kubectl logs --namespace {NAMESPACE} {unready}` reports an empty or damaged volume, run \
+         `isthmus {RESTORE_COMMAND}`, or pass a file: docs/guides/kubernetes-backups.md"
+    );
+    Some(InstallFinding::new(CheckSeverity::Fault, "restore", seen, next))
+}
+
+fn is_pod_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// Reports controller pods that are ready although none of them holds the Lease, and so none does any work.
@@ -61,7 +91,7 @@ fn is_recent(renewed: Option<Timestamp>, now_ms: i64) -> bool {
     renewed.is_some_and(|renewed| Duration::from_millis(now_ms.abs_diff(renewed.as_millisecond())) < LEASE_AGE_MAX)
 }
 
-fn belongs_to_component(pod: &Pod, component: &str) -> bool {
+pub(super) fn belongs_to_component(pod: &Pod, component: &str) -> bool {
     let name = pod.labels().get("app.kubernetes.io/name");
     name.and_then(|name| name.strip_prefix("isthmus-")) == Some(component)
 }
@@ -70,10 +100,7 @@ fn belongs_to_component(pod: &Pod, component: &str) -> bool {
 fn check_pods_ready(component: &'static str, pods: &[Pod]) -> InstallFinding {
     let name = format!("isthmus-{component}");
     let own = pods.iter().filter(|pod| belongs_to_component(pod, component));
-    let (ready, others): (Vec<_>, Vec<_>) = own.partition(|pod| {
-        let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-    });
+    let (ready, others): (Vec<_>, Vec<_>) = own.partition(|pod| is_pod_ready(pod));
     let seen = format!("{} of {} pods ready", ready.len(), ready.len() + others.len());
     if others.is_empty() && !ready.is_empty() {
         return InstallFinding::ok(component, seen);

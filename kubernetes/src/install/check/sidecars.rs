@@ -50,7 +50,7 @@ impl MeshedNamespace {
 
 pub(super) async fn check_sidecars(client: &Client, mut dry_run: DryRun) -> CheckResult {
     let labeled = ListParams::default().labels(&format!("{LABEL}=enabled"));
-    let pods = list_pods(&Api::all(client.clone()), labeled.clone()).await?;
+    let pods = list_pods(&Api::all(client.clone()), labeled.clone(), Some).await?;
     let mut namespaces: BTreeMap<_, _> = pods.iter().filter_map(|pod| Some((pod.namespace()?, false))).collect();
     let whole = with_api_timeout(Api::<Namespace>::all(client.clone()).list(&labeled)).await?;
     namespaces.extend(whole.iter().map(|namespace| (namespace.name_any(), true)));
@@ -80,11 +80,16 @@ pub(super) async fn check_sidecars(client: &Client, mut dry_run: DryRun) -> Chec
     Ok(findings)
 }
 
-async fn list_pods(api: &Api<Pod>, params: ListParams) -> Result<Vec<Pod>, KubeClusterError> {
+/// Lists pods in pages, and keeps only what `select` returns for each.
+pub(super) async fn list_pods<T>(
+    api: &Api<Pod>,
+    params: ListParams,
+    select: impl Fn(Pod) -> Option<T>,
+) -> Result<Vec<T>, KubeClusterError> {
     let (mut params, mut pods) = (params.limit(PAGE_SIZE), Vec::new());
     loop {
         let page = with_api_timeout(api.list(&params)).await?;
-        pods.extend(page.items);
+        pods.extend(page.items.into_iter().filter_map(&select));
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(pods);
@@ -109,7 +114,7 @@ async fn check_namespace(
             Err(error) => findings.push(unknown("sidecars", error)),
         }
     }
-    let pods = list_pods(&Api::namespaced(client.clone(), name), ListParams::default()).await;
+    let pods = list_pods(&Api::namespaced(client.clone(), name), ListParams::default(), Some).await;
     let rejection = rejection.filter(|rejection| applies_to_workloads(rejection.cause, pods.as_deref().unwrap_or(&[])));
     match rejection.as_ref().and_then(|rejection| rejection.to_finding(name)) {
         Some(fault) => findings.push(fault),

@@ -126,6 +126,12 @@ pub(crate) fn read_snapshot(from: &mut dyn Read) -> Result<(SnapshotHeader, Cata
     Ok((header, loader.finish().map_err(SnapshotError::Records)?))
 }
 
+/// Verifies a whole snapshot, and returns its region's roots. Blocks.
+#[doc(hidden)]
+pub fn read_snapshot_roots(from: &mut dyn Read) -> Result<Option<mesh::identity::TrustBundle>, SnapshotError> {
+    Ok(read_snapshot(from)?.1.own_bundle().map(|bundle| (**bundle).clone()))
+}
+
 type SnapshotRecordVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), RecordError> + 'a;
 
 /// Calls `each` for every record. The snapshot is fully verified only once this returns.
