@@ -1,20 +1,26 @@
 """Starts a cluster, and installs Isthmus in it as the guide says."""
 
 import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 from differential.kubernetes.api import ApiError, Object, build_object, build_path, pluralize
 from differential.kubernetes.api_proxy import ApiProxy
 from differential.kubernetes.control_plane import ControlPlane
-from differential.kubernetes.kubelet import filesystem, network
+from differential.kubernetes.kubelet import filesystem, kubectl, network
 from differential.kubernetes.kubelet.node import NODE, Kubelet
 from differential.kubernetes.manifests import build_pod, build_template
-from differential.mesh import SetupError, require_tools, run_program, wait_until
+from differential.mesh import SetupError, require_tools, run_program, try_program, wait_until
 
 SYSTEM_NAMESPACE = "isthmus-system"
 TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kubectl", "coredns", "nsenter", "openssl")
 ISTIO_KINDS = {
+    "DestinationRule": "networking.istio.io",
     "PeerAuthentication": "security.istio.io",
     "Telemetry": "telemetry.istio.io",
     "VirtualService": "networking.istio.io",
@@ -35,6 +41,7 @@ class Cluster:
         require_tools(*TOOLS, *(program for programs in filesystem.PROGRAMS.values() for program in programs))
         self.isthmus = str(isthmus)
         filesystem.build_image(isthmus)
+        self._wrap_kubectl()
         network.create_node_network()
         self.control_plane = ControlPlane(directory)
         self.api = self.control_plane.start_api_server(Path("/run/etcd"))
@@ -46,6 +53,27 @@ class Cluster:
         self.control_plane.start_dns(self.api)
         for kind, group in ISTIO_KINDS.items():
             self.api.create("", build_definition(kind, group))
+
+    def _wrap_kubectl(self) -> None:
+        words = [sys.executable, "-IS", kubectl.__file__, shutil.which("kubectl"), filesystem.STATE / "pods"]
+        script = filesystem.STATE / "kubectl"
+        script.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, words))} "$@"\n')
+        script.chmod(0o755)
+
+    def try_cli(self, *arguments: object) -> subprocess.CompletedProcess[str]:
+        """Runs `isthmus --context`."""
+        environment = {
+            "PATH": f"{filesystem.STATE}:{os.environ['PATH']}",
+            "HOME": str(self.control_plane.directory),
+            "KUBECONFIG": str(self.api.kubeconfig),
+        }
+        return try_program(self.isthmus, "--context=test", "--timeout=60s", *arguments, env=environment)
+
+    def cli(self, *arguments: object) -> str:
+        done = self.try_cli(*arguments)
+        if done.returncode:
+            raise SetupError(f"isthmus {arguments} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
+        return done.stdout.strip()
 
     def wait_until(self, what: str, namespace: str, condition: Callable[[], object]) -> None:
         """After a timeout, the error describes the pods of `namespace` that are not ready."""

@@ -84,6 +84,9 @@ class Namespace:
         account = build_path("ServiceAccount", name, "default")
         self.wait_until("the default service account exists", lambda: cluster.api.find(account))
 
+    def add_neighbor(self, suffix: str) -> "Namespace":
+        return Namespace(self.cluster, f"{self.name}-{suffix}", self._differences, self.timeout)
+
     def wait_until(self, what: str, condition: Callable[[], object]) -> None:
         self.cluster.wait_until(what, self.name, condition)
 

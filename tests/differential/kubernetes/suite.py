@@ -20,6 +20,7 @@ from differential.kubernetes.scenarios import (
     operations,
     outages,
     personal_data,
+    restore,
     routing,
     scale,
     sentinel,
@@ -73,12 +74,17 @@ API_OUTAGES: dict[str, Callable[[Namespace], None]] = {
     "api-silent": lambda space: outages.inject_api_fault(space, "silent", 55),
     "api-down": outages.stop_api_server,
 }
+RESTORES: dict[str, Callable[[Namespace], None]] = {
+    "recreated": restore.recreate_region,
+    "restore": restore.restore_one_node,
+    "restore-three": restore.restore_three_nodes,
+}
 # Each of these runs only by itself.
 MEASUREMENTS: dict[str, Callable[[Namespace, argparse.Namespace], None]] = {
     "scale": lambda space, args: scale.measure(space, args.pods, args.seconds, args.seed),
     "new-routes": lambda space, args: new_routes.measure(space, args.routes, args.seed),
 }
-CHOICES = f"some of {', '.join(SCENARIOS | API_OUTAGES)}; or one of {', '.join(MEASUREMENTS)}"
+CHOICES = f"some of {', '.join(SCENARIOS | API_OUTAGES | RESTORES)}; or one of {', '.join(MEASUREMENTS)}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -94,7 +100,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     names = args.only.split(",") if args.only else list(SCENARIOS)
-    scenarios, exclusive = SCENARIOS | API_OUTAGES, [*EXCLUSIVE, *API_OUTAGES]
+    scenarios, exclusive = SCENARIOS | API_OUTAGES | RESTORES, [*EXCLUSIVE, *API_OUTAGES, *RESTORES]
     if args.only in MEASUREMENTS:
         scenarios, exclusive = {args.only: lambda space: MEASUREMENTS[args.only](space, args)}, names
     if unknown := [name for name in names if name not in scenarios]:

@@ -1,5 +1,6 @@
 """Takes one pod from its creation to its deletion, and reports its status."""
 
+import json
 import threading
 import time
 from pathlib import Path
@@ -54,6 +55,11 @@ class PodWorker:
     def is_terminating(self) -> bool:
         return self.is_removed or "deletionTimestamp" in self.pod["metadata"]
 
+    @property
+    def network_namespace(self) -> str:
+        assert self._network
+        return self._network.namespace
+
     def run(self) -> None:
         self.logs.mkdir(parents=True, exist_ok=True)
         if self._network:
@@ -104,6 +110,8 @@ class PodWorker:
             filesystem.make_read_only(root)
         prefix = filesystem.build_entry_command(root, self._network.namespace if self._network else None)
         prefix += ["setpriv", *build_privilege_flags(self._spec, spec), "--"]
+        for_kubectl = {"address": self.address, "prefix": prefix, "environment": environment}
+        root.with_suffix(".json").write_text(json.dumps(for_kubectl))
         return Container(spec, self.address, prefix, environment, self.logs / f"{spec['name']}.log")
 
     def _update(self) -> None:
