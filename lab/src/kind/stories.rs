@@ -4,12 +4,14 @@ mod control_plane;
 mod drills;
 mod failover;
 mod ingress;
+mod lookups;
 mod nginx;
 mod nodes;
 mod peering;
 mod pods;
 mod postgres;
 mod redis;
+mod restore;
 mod services;
 mod traffic;
 mod uninstall;
@@ -60,6 +62,7 @@ const STORIES: &[Story] = &[
     story("away", 2, traffic::lose_local_pods),
     story("bare", 2, traffic::call_without_sidecars),
     story("headless", 2, traffic::call_headless_service),
+    story("lookups", 2, lookups::resolve_for_every_call),
     story("strict", 1, traffic::require_mutual_tls),
     story("fresh", 2, pods::add_pods),
     story("relabel", 1, pods::remove_pods_from_service),
@@ -76,6 +79,7 @@ const STORIES: &[Story] = &[
     story("restart", 2, control_plane::restart_everything),
     story("registry", 1, control_plane::delete_registry_pods),
     story("three", 1, control_plane::grow_and_shrink_registry),
+    story("restore", 2, restore::lose_all_volumes),
     story("peer", 2, peering::peer_by_object),
     story("drain", 2, nodes::drain_node),
     story("node", 2, nodes::kill_node),
