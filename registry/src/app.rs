@@ -34,6 +34,7 @@ use crate::{
     node::{
         context::NodeContext,
         environment::NodeEnvironment,
+        history::HistoryMonitor,
         lifecycle::{
             ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
             salvage_lone_node,
@@ -169,6 +170,12 @@ async fn assemble_node(
     };
     let replica = RaftReplica::open_checked(seams, settings, check, hub.clone(), &metrics, &tasks).await?;
     refresh_identity_from_catalog(&config, &identity, certificate_kind, &replica, &disk)?;
+
+    let history = HistoryMonitor::start(&config, record.node, disk.identity_dir(), &identity, &replica, &hub).await;
+    let history = history.map_err(|reason| RegistryNodeError::Listen {
+        what: "the region",
+        source: reason.into(),
+    })?;
     if let (Some(damage), ReplicaCheck::Complete) = (replica.compare_with_members().await?, check) {
         return Err(damage.into());
     }
@@ -194,6 +201,7 @@ async fn assemble_node(
         hub,
         views,
         federation,
+        history,
         duplicate_ids: DuplicateIdDetector::default(),
         traffic: TrafficStore::load(&config.data_dir, wall),
         loads: Default::default(),

@@ -341,7 +341,7 @@ fn read_advertise_config(section: &ConfigSection, listen: &ListenConfig) -> Adve
 }
 
 /// Checks `host:port`: a name, an IPv4 address, or an IPv6 address in brackets.
-fn check_host_port(text: &str) -> Result<(), &'static str> {
+pub(crate) fn check_host_port(text: &str) -> Result<(), &'static str> {
     const EXPECTED: &str = "is not host:port; write for example \"registry-1.eu:15012\" or \"10.0.0.1:15012\"";
     let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
     if !port.parse::<u16>().is_ok_and(|port| port != 0) {

@@ -40,6 +40,7 @@ pub use dial::{PeerDialError, PeerDialer, PeerMessageStream};
 pub use join::PeerJoinError;
 pub use local_region::{LocalRegion, RaftLocalRegion};
 pub use server::FederationApi;
+pub(crate) use server::authenticate_peer;
 pub use slot::PeerStatus;
 
 pub use crate::store::catalog::merge;
@@ -126,8 +127,8 @@ impl FederationHandle {
         let home = Arc::new(RaftLocalRegion::new(deps.replica, deps.addresses));
         let links = PeerLinkDeps {
             home,
-            hub: deps.hub,
-            dial: Arc::new(dial::GrpcPeerDialer(deps.identity.clone())),
+            hub: Arc::clone(&deps.hub),
+            dial: Arc::new(dial::GrpcPeerDialer(deps.identity.clone(), deps.hub)),
             clock,
             words: deps.words,
             tasks: deps.tasks,

@@ -29,7 +29,7 @@ pub use node::context::Addresses;
 pub use node::environment::NodeEnvironment;
 pub use node::lifecycle::{
     InitReport, NodeJoinCredential, RegistryNodeError, forget_node, init_region, init_region_with_signer, is_new_node,
-    restore_node,
+    restore_node, restore_standby_node,
 };
 pub use node::metrics::RegistryMetrics;
 pub use store::{catalog, raft, watch};

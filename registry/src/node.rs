@@ -3,5 +3,6 @@
 pub(crate) mod cluster_rpc;
 pub(crate) mod context;
 pub(crate) mod environment;
+pub(crate) mod history;
 pub(crate) mod lifecycle;
 pub(crate) mod metrics;

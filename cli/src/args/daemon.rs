@@ -45,6 +45,16 @@ pub(crate) enum RegistryCommand {
         /// The node's ID in `isthmus status`
         id: u64,
     },
+    /// Let a restored registry take over its region; refused while the original is running
+    Promote,
+    /// Let machines rejoin whose certificates expired before the region was restored. Repeat lost revocations first
+    Readmit,
+    /// Reconnect the running nodes of a region after most of them got new addresses
+    Readdress {
+        /// The API address that each node has now
+        #[arg(required = true, num_args = 2.., value_name = "HOST:PORT")]
+        nodes: Vec<String>,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -52,6 +62,11 @@ pub(crate) enum SnapshotCommand {
     /// Save the catalog of a running region to FILE
     Save {
         /// The file to write
+        file: PathBuf,
+    },
+    /// Test a backup by restoring it into a temporary directory, without using the network
+    Verify {
+        /// A file written by `snapshot save`
         file: PathBuf,
     },
     /// Restore the catalog from FILE into a stopped node's empty data directory, or into the cluster in --context
@@ -62,6 +77,9 @@ pub(crate) enum SnapshotCommand {
         /// Configuration file of the restored region's first node
         #[arg(long, value_name = "FILE", requires = "file")]
         config: Option<PathBuf>,
+        /// Refuse proxies, gateways and peers until `isthmus registry promote`
+        #[arg(long, requires = "config", conflicts_with_all = ["backup", "replace"])]
+        standby: bool,
         #[command(flatten)]
         cluster: ClusterRestoreArgs,
     },

@@ -2,6 +2,8 @@
 //! persisted. Nodes can therefore be replaced without reconfiguring clients.
 
 mod connection;
+#[doc(hidden)]
+pub mod history;
 
 use std::{
     fs::File,
@@ -34,6 +36,7 @@ pub struct RegistryNodes {
     configured: Arc<[String]>,
     discovered: Arc<ArcSwap<Vec<String>>>,
     file: Option<Arc<Path>>,
+    pub(crate) history: history::RegistryHistory,
     connection: Arc<connection::ConnectionSlot>,
 }
 
@@ -44,6 +47,7 @@ impl From<Vec<String>> for RegistryNodes {
             configured: configured.into(),
             discovered: Arc::default(),
             file: None,
+            history: Default::default(),
             connection: Arc::default(),
         }
     }
@@ -59,6 +63,7 @@ impl RegistryNodes {
         });
         Self {
             discovered: Arc::new(ArcSwap::from_pointee(discovered)),
+            history: history::RegistryHistory::load(file.with_file_name("")),
             file: Some(file.into()),
             ..Self::from(configured)
         }

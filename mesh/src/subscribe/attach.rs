@@ -334,7 +334,10 @@ impl LeaseTask {
         let _ = messages.try_send(wrap_agent_message(self.next_definition().into_message()));
         let call = async {
             let mut client = RegisterClient::new(connection.channel());
-            let mut replies = client.attach(ReceiverStream::new(outgoing)).await?.into_inner();
+            let history = &self.config.nodes.history;
+            let request = history.request_with_receipt(ReceiverStream::new(outgoing)).await;
+            let (metadata, mut replies, _) = client.attach(request).await?.into_parts();
+            history.check_response(&metadata).await?;
             let first = replies.message().await?.ok_or(AttachError::Closed)?;
             Ok::<_, AttachError>((replies, first))
         };

@@ -30,7 +30,7 @@ use crate::{
     model::{CatalogUpdate, Cursor, ServiceName, Timestamp, View, WireError},
     net::{
         grpc,
-        nodes::{RegistryConnection, RegistryNodes},
+        nodes::{RegistryConnection, RegistryNodes, history},
     },
     ops::{MetricsRegistry, format_error_chain},
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, TaskSupervisor, clock},
@@ -304,13 +304,16 @@ impl SubscriptionTask {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             shown: shown.map(|shown| shown.to_wire(0)),
         };
+        let held = view.cursor().incarnation.to_string();
+        let request = history::request_with_header(ReceiverStream::new(outgoing), history::HISTORY_HEADER, &held);
         drop(view);
         // Cannot fail: the queue is empty and its receiver is alive.
         let _ = requests.try_send(wrap_watch_request(Kind::Start(start)));
-        let stream = client.subscribe(ReceiverStream::new(outgoing));
+        let stream = client.subscribe(request);
         // Treat a node that accepts the connection but never responds as down.
         let stream = tokio::time::timeout(self.config.connect_timeout * 2 + connection.waited, stream).await;
         let response = stream.map_err(|_| WatchSessionError::Closed)??;
+        self.config.nodes.history.check_response(response.metadata()).await?;
         // An older node sends all objects. Its deltas do not fit a view from a newer one, nor the reverse.
         let is_unscoped =
             interest.sidecar_namespace.is_some() && !response.metadata().contains_key(SIDECAR_SCOPE_HEADER);

@@ -19,6 +19,7 @@ mod objectives;
 pub(crate) mod objects;
 mod operators;
 mod peers;
+mod recovery;
 mod revocations;
 mod routing;
 mod source_view;

@@ -1,6 +1,8 @@
 //! `isthmus.registry.v1.Register`: passes an agent's stream to ingest, with the caller's identity and name.
 
-use std::sync::Arc;
+mod history;
+
+use std::{future::ready, sync::Arc};
 
 use futures_util::{StreamExt, stream::BoxStream};
 use mesh::net::grpc::{CertificateExpiry, GrpcCaller};
@@ -8,9 +10,10 @@ use proto::registry::v1::{self as pb, register_server::Register};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::discovery::ingest::AgentStreams;
+use self::history::LeaseStreamGuard;
+use crate::{discovery::ingest::AgentStreams, node::context::NodeContext};
 
-pub(crate) struct RegisterApi(pub(crate) Arc<AgentStreams>);
+pub(crate) struct RegisterApi(pub(crate) Arc<AgentStreams>, pub(crate) Arc<NodeContext>);
 
 #[tonic::async_trait]
 impl Register for RegisterApi {
@@ -23,7 +26,10 @@ impl Register for RegisterApi {
         let caller = GrpcCaller::from_request(&request).cloned();
         let expiry = CertificateExpiry::from_request(&request);
         let connection = request.extensions().get().cloned().unwrap_or_default();
+        let (mut guard, metadata) = LeaseStreamGuard::admit(&self.1, caller.as_ref(), request.metadata()).await?;
         let replies = self.0.accept(caller, expiry, connection, request.into_inner())?;
-        Ok(Response::new(ReceiverStream::new(replies).map(|reply| *reply).boxed()))
+        let replies = ReceiverStream::new(replies).map(|reply| *reply);
+        let replies = replies.take_while(move |reply| ready(reply.as_ref().map_or(true, |it| guard.may_send(it))));
+        Ok(Response::from_parts(metadata, replies.boxed(), Default::default()))
     }
 }

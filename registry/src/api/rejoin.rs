@@ -32,7 +32,10 @@ enum RejoinRefusal {
     TooLate,
     #[error("its certificate expired before a revocation was undone")]
     WasRevoked,
-    #[error("its certificate expired before the region was restored or reached feature level 12")]
+    #[error(
+        "its certificate expired before the region was restored or reached feature level 12 (isthmus registry readmit \
+         lets all such machines rejoin)"
+    )]
     BeforeHistory,
 }
 
@@ -124,7 +127,9 @@ impl ReturningMachine {
             Err(RejoinRefusal::TooLate)
         } else if revocations.any(|id| state.cutoff(CredentialCutoff::RevocationUndone(&id)) >= Some(self.not_after)) {
             Err(RejoinRefusal::WasRevoked)
-        } else if state.cutoff(CredentialCutoff::HistoryBegan).unwrap_or(now) >= self.not_after {
+        } else if state.cutoff(CredentialCutoff::HistoryBegan).unwrap_or(now) >= self.not_after
+            && !state.own_history().readmits
+        {
             Err(RejoinRefusal::BeforeHistory)
         } else {
             Ok(())

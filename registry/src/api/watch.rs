@@ -20,7 +20,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use mesh::{
     identity::SystemRole,
-    model::{ClusterId, Cursor, Namespace, ServiceName},
+    model::{ClusterId, Cursor, Incarnation, Namespace, ServiceName},
     net::grpc::{CallAbortHandle, GrpcCaller},
     runtime::TaskSupervisor,
     subscribe::SIDECAR_SCOPE_HEADER,
@@ -44,7 +44,7 @@ use crate::store::{
     catalog::CatalogState,
     legacy::ClientVersion,
     raft::RaftReplica,
-    watch::{WatchHub, WatchScope, WatchSubscriber},
+    watch::{WatchHub, WatchScope, WatchSubscriber, gate},
 };
 
 /// Time limit for a subscriber to read one update. Allows for a snapshot on a slow link, and bounds how long a stalled
@@ -112,6 +112,7 @@ impl WatchService {
         let caller = GrpcCaller::from_request(&request).cloned();
         let hangup = CallAbortHandle::from_request(&request);
         let role = authorize_watcher(caller.as_ref(), &self.hub.state())?;
+        let origin = gate::read_history_header(request.metadata());
         let mut incoming = request.into_inner();
         let start = tokio::time::timeout(START_TIMEOUT, incoming.message())
             .await
@@ -120,6 +121,8 @@ impl WatchService {
             return Err(Status::invalid_argument("the first message must be start"));
         };
         self.check_not_behind(start.held.map(Into::into))?;
+        let origin = origin.or(start.held.map(|held| Incarnation(held.incarnation)));
+        self.hub.gate.admit_subscriber(&self.hub.state(), origin)?;
         let interest = start.interest.unwrap_or_default();
         let (sequence, wants_direct) = (interest.sequence, interest.direct_endpoints);
         let ignores_revocations = !interest.revocations;
@@ -227,6 +230,7 @@ where
                 Err(status) => status.into_http(),
                 Ok(updates) => {
                     let mut response = http::Response::new(tonic::body::Body::new(updates));
+                    *response.headers_mut() = gate::build_history_header(&service.hub.state()).into_headers();
                     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
                     response.headers_mut().insert(SIDECAR_SCOPE_HEADER, 1.into());
                     response

@@ -63,6 +63,7 @@ pub(super) fn spawn_background_tasks(
     spawn("foreign-bundles", StopProcess, poll_foreign_bundles(node()).boxed());
     spawn("oidc-keys", StopProcess, poll_oidc_keys(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
+    spawn("history", StopProcess, Arc::clone(&context.history).run().boxed());
     spawn("announce", Ignore, lifecycle::announce_addresses(node()).boxed());
     spawn("gauges", StopProcess, update_gauges(node(), metrics.clone()).boxed());
     let quotas = context.replica.quota_coordinator().clone();

@@ -109,7 +109,7 @@ impl BoundListeners {
         grpc(
             "federation",
             self.federation,
-            Routes::new(context.federation.server()),
+            Routes::new(context.federation.server()).add_service(api::serve_histories(context)),
             Arc::new(()),
         );
         grpc(
@@ -175,11 +175,12 @@ fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, lease
         cluster: context.config.node.cluster.clone(),
         directory: context.pod_directory.clone(),
     });
-    Routes::new(RegisterServer::new(RegisterApi(agents)).max_decoding_message_size(message_bytes))
+    Routes::new(RegisterServer::new(RegisterApi(agents, Arc::clone(context))).max_decoding_message_size(message_bytes))
         .add_service(certificates.max_decoding_message_size(message_bytes))
         .add_service(applications.max_decoding_message_size(message_bytes))
         .add_service(pod_addresses.max_decoding_message_size(message_bytes))
         .add_service(admin)
+        .add_service(api::serve_histories(context))
         .add_service(
             WatchService::new(Arc::clone(&context.hub), context.tasks.clone()).with_replica(context.replica.clone()),
         )

@@ -1,16 +1,21 @@
 //! Opens streams to peers: over gRPC in production, in memory in simulations.
 
-use std::{pin::Pin, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::{Stream, future::BoxFuture};
 use mesh::{
     identity::{ExpectedPeer, LocalIdentity, SystemRole, TrustDomain},
-    net::grpc::{ChannelTimeouts, ClientCredentials, MESSAGE_BYTES_MAX, dial_grpc},
+    net::{
+        grpc::{ChannelTimeouts, ClientCredentials, MESSAGE_BYTES_MAX, dial_grpc},
+        nodes::history::{HISTORY_HEADER, request_with_header},
+    },
 };
 use proto::federation::v1::{PeerMessage, federation_client::FederationClient};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+
+use crate::store::watch::WatchHub;
 
 /// Metadata key with which a follower redirects to the leader's federation address.
 pub(super) const LEADER: &str = "isthmus-leader";
@@ -57,7 +62,7 @@ pub trait PeerDialer: Send + Sync + 'static {
 }
 
 /// Dials peers over gRPC with this node's identity.
-pub(super) struct GrpcPeerDialer(pub(super) LocalIdentity);
+pub(super) struct GrpcPeerDialer(pub(super) LocalIdentity, pub(super) Arc<WatchHub>);
 
 impl PeerDialer for GrpcPeerDialer {
     fn open(
@@ -67,7 +72,18 @@ impl PeerDialer for GrpcPeerDialer {
         out: mpsc::Receiver<PeerMessage>,
     ) -> BoxFuture<'static, Result<PeerMessageStream, PeerDialError>> {
         let credentials = ClientCredentials::from(self.0.clone());
+        let state = self.1.state();
+        let may_be_copy = self.1.gate.is_muted() || !state.own_history().has_taken_over();
+        let request = request_with_header(
+            ReceiverStream::new(out),
+            HISTORY_HEADER,
+            &state.incarnation().to_string(),
+        );
         Box::pin(async move {
+            if may_be_copy {
+                let text = "this registry dials no peer until the region's machines have connected to it";
+                return Err(PeerDialError::Failed(text.to_owned()));
+            }
             let timeouts = ChannelTimeouts {
                 connect: CONNECT_TIMEOUT,
                 call: None,
@@ -78,7 +94,7 @@ impl PeerDialer for GrpcPeerDialer {
             let mut client = FederationClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
-            let call = client.exchange(ReceiverStream::new(out));
+            let call = client.exchange(request);
             let timed_out = |_| PeerDialError::Failed(format!("{address}: no response within {CALL_TIMEOUT:?}"));
             let reply = tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(timed_out)?;
             let reply = reply.map_err(|status| PeerDialError::from_status(&address, &status))?;

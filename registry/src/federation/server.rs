@@ -22,7 +22,10 @@ use super::{
     join,
     session::{OUT_MAX, PeerSession},
 };
-use crate::store::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenGrant};
+use crate::store::{
+    catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenGrant},
+    watch::gate::read_history_header,
+};
 
 /// Implements `isthmus.federation.v1.Federation`.
 #[derive(Clone)]
@@ -79,6 +82,16 @@ impl Federation for FederationApi {
 
     async fn exchange(&self, request: Request<Streaming<PeerMessage>>) -> Result<Response<PeerMessageStream>, Status> {
         let caller = GrpcCaller::from_request(&request).cloned();
+        let state = self.shared.hub.state();
+        let history = state.history_of(&authenticate_peer(caller.as_ref(), &state)?);
+        // Checked before the stream can displace that of the current history.
+        if read_history_header(request.metadata()).is_some_and(|it| history.has_replaced(it)) {
+            return Err(Status::failed_precondition(
+                "the calling node is from before its region was restored; stop it",
+            ));
+        }
+        self.shared.hub.gate.admit_peer(&state)?;
+
         let incoming = Box::pin(request.into_inner());
         let messages = accept_peer_stream(&self.shared, caller.as_ref(), incoming)?;
         Ok(Response::new(Box::pin(ReceiverStream::new(messages).map(Ok))))
@@ -131,7 +144,7 @@ fn not_leader_status(shared: &FederationContext) -> Status {
 }
 
 /// Identifies the calling peer by its certificate, which must be that of a peer region's registry.
-fn authenticate_peer(caller: Option<&GrpcCaller>, state: &CatalogState) -> Result<RegionId, Status> {
+pub(crate) fn authenticate_peer(caller: Option<&GrpcCaller>, state: &CatalogState) -> Result<RegionId, Status> {
     let anonymous = || Status::unauthenticated("a certificate of a peer's registry is required");
     let caller = caller.ok_or_else(anonymous)?;
     let id = caller.id.as_ref().ok_or_else(anonymous)?;

@@ -183,7 +183,7 @@ impl FederatedTestRegion {
         let links = PeerLinkDeps {
             home: shared,
             hub: Arc::clone(&hub),
-            dial: Arc::new(super::dial::GrpcPeerDialer(identity.clone())),
+            dial: Arc::new(super::dial::GrpcPeerDialer(identity.clone(), Arc::clone(&hub))),
             clock: WallClock::system(),
             tasks: tasks.clone(),
             // These tests do not read the peer's traffic reports or tap queries.

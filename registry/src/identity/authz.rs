@@ -200,6 +200,9 @@ macro_rules! with_grpc_methods {
                     fn import_authority(pb::ImportAuthorityRequest) -> pb::AuthorityStatus;
                 "GetAuthority" [Reader] fn get_authority(pb::ReadOptions) -> pb::AuthorityStatus;
                 "RemoveNode" [Administrator] fn remove_node(pb::RemoveNodeRequest) -> pb::Committed;
+                "ReaddressNodes" [Administrator] fn readdress_nodes(pb::RaftAddressList) -> pb::RaftAddress;
+                "PromoteRegistry" [Administrator] fn promote_registry(pb::PromoteRegistryRequest) -> pb::Committed;
+                "ReadmitMachines" [Administrator] fn readmit_machines(pb::ReadmitMachinesRequest) -> pb::Committed;
                 "StartDrill" [Operator] fn start_drill(pb::StartDrillRequest) -> pb::Drill;
                 "RenewDrill" [Operator] fn renew_drill(pb::RenewDrillRequest) -> pb::Drill,
                     tenant "drills of its services";
@@ -259,6 +262,9 @@ macro_rules! with_grpc_methods {
                 "Propose" [Registry] "same incarnation of the region only";
                 "ReadIndex" [Registry] "same incarnation of the region only";
                 "Join" [Newcomer Registry] "with a node token, or a node's key";
+            }
+            "federation.v1.Histories" {
+                "Compare" [Registry Peer] "a peer reads and writes only the incarnations of its own region";
             }
             "federation.v1.Federation" {
                 "Accept" [Newcomer Peer] "with a peering token";

@@ -31,7 +31,7 @@ use crate::{
         drill_traffic::DrillTrafficStore, events::EventRecorder, health_cache::HealthCache, load::LoadStore,
         lockouts::LockoutTable, objectives::SloTracker, traffic::TrafficStore,
     },
-    node::metrics::RegistryMetrics,
+    node::{history::HistoryMonitor, metrics::RegistryMetrics},
     store::{
         catalog::{CatalogCommand, CommandReply},
         raft::{RaftReplica, propose::CommittedProposal, storage::FileSystem},
@@ -55,6 +55,7 @@ pub(crate) struct NodeContext {
     pub(crate) hub: Arc<WatchHub>,
     pub(crate) views: ViewReader,
     pub(crate) federation: FederationHandle,
+    pub(crate) history: Arc<HistoryMonitor>,
     pub(crate) metrics: RegistryMetrics,
     pub(crate) duplicate_ids: DuplicateIdDetector,
     pub(crate) traffic: TrafficStore,

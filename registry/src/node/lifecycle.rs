@@ -29,7 +29,7 @@ use mesh::{
     runtime::TaskError,
 };
 pub(crate) use renew::{CertificateRenewalTask, create_placeholder_identity, renew_node_svid};
-pub use restore::restore_node;
+pub use restore::{restore_node, restore_standby_node};
 pub(crate) use rotation::{CaRotationTask, next_rotation_action, read_rotation_snapshot};
 pub(crate) use salvage::salvage_lone_node;
 pub(crate) use signing::ConfiguredSigner;

@@ -17,6 +17,7 @@ mod effects;
 mod endpoint_counts;
 mod entry;
 mod finding;
+mod history;
 mod intern;
 mod lease;
 mod level;
@@ -55,6 +56,9 @@ pub(crate) use effects::parse_drill_effect;
 pub(crate) use entry::OidcIssuerRecord;
 pub use entry::{GatewayLeaseRecord, PeerImportState, ServiceDefinition, WorkloadLeaseRecord};
 pub use finding::{DigestCheckpoint, DivergenceFinding, DivergenceSubject};
+pub(crate) use history::HistoryRecord;
+#[doc(hidden)]
+pub use history::{HistoryChange, RestoreStage};
 pub use lease::{GatewayLease, LeaseHolderId, WorkloadLease, WorkloadService};
 pub use level::*;
 pub use object::{OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory};

@@ -56,6 +56,7 @@ pub use error::ReplicaOpenError;
 pub use node::{NodeAddresses, NodeStatus, ReplicaPosition};
 pub(crate) use open::ReplicaCheck;
 pub use replica::RaftReplica;
+pub(crate) use restore::restore_edited_snapshot;
 pub use restore::{RestoreSummary, SnapshotSummary, inspect_snapshot, restore_snapshot, restore_snapshot_on};
 pub(crate) use salvage::salvage_replica;
 

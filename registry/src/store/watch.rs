@@ -3,6 +3,7 @@
 
 mod chunk;
 mod digests;
+pub(crate) mod gate;
 mod history;
 mod hub;
 mod pacing;

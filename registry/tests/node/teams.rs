@@ -24,7 +24,7 @@ type PendingReply = LocalBoxFuture<'static, Result<String, Status>>;
 /// The admin methods that a tenant's operator may never call.
 const REFUSED: &str = "Diagnose SetDirectEndpoints ListDirectServices Resolve PutTenant RemoveTenant PutImportPolicy \
     CreateToken CreatePeerToken CreateNodeToken JoinPeer RemovePeer RepairPeer RotateAuthority GetAuthority RemoveNode \
-    RequestAuthority CancelSigning ImportAuthority \
+    RequestAuthority CancelSigning ImportAuthority ReaddressNodes PromoteRegistry ReadmitMachines \
     StartDrill Evacuate ReleaseUnverified SaveSnapshot SetAccount RemoveAccount AddOperator TakeVisits ListEndpointLoad \
     GetDrillTraffic GetPodWatchStatus AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
     ListRevocations GetRevocationGaps";

@@ -2,6 +2,7 @@
 
 import itertools
 import time
+import tomllib
 from pathlib import Path
 
 from cryptography import x509
@@ -53,6 +54,16 @@ class Fleet(Mesh):
         self.agents = [self.gateway, self.pay, self.web]
         self.gateway.config.with_suffix(".token").unlink()
         self.expect_service("at the start")
+
+    def use_real_clocks(self) -> None:
+        """Call before `start`. Processes start much faster without libfaketime."""
+        del self._environment["LD_PRELOAD"]
+
+    def use_nodes(self, *nodes: Daemon) -> None:
+        """Directs the operator and new machines to these nodes."""
+        self.nodes = list(nodes)
+        self.node_addresses = [tomllib.loads(it.config.read_text())["listen"]["api"] for it in nodes]
+        self._api_ports["eu"] = int(self.node_addresses[0].rpartition(":")[2])
 
     def add_machine(self, name: str, toml: str = "", services: list[Service] | None = None) -> Proxy:
         proxy = self.start_proxy("eu", name, "shop", services=services or [], extra_toml=toml)

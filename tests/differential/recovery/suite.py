@@ -5,13 +5,15 @@ from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.mesh import require_tools, run_program
-from differential.recovery import clocks, disks, expired, files, lockouts
+from differential.recovery import clocks, disks, expired, files, lockouts, restores
 from differential.recovery.fleet import DAY, HOUR, Fleet, find_libfaketime
 
 AGENT_SAMPLE = [("identity/svid.pem", "truncated"), ("identity/bundles", "missing"), ("view", "empty")]
 NODE_SAMPLE = [("node.json", "empty"), ("raft/log/*.log", "missing")]
 GROUPS: Groups[Fleet] = {
     "default": {
+        "night-restore": restores.check_night,
+        "verify": restores.check_verify,
         "node-sample": partial(files.check_node, nodes=3, cases=NODE_SAMPLE),
         "missed-rotation": clocks.check_missed_rotation,
         "revoked": partial(lockouts.check_revoked, subject="workload eu-pay"),
@@ -52,6 +54,19 @@ GROUPS: Groups[Fleet] = {
         "all-clocks": partial(clocks.check_all_clocks, nodes=3, jumps=[14 * DAY, -2 * HOUR, -13 * DAY, 2 * HOUR]),
         "one-clock": partial(clocks.check_one_clock, nodes=1),
         "one-clock-of-three": partial(clocks.check_one_clock, nodes=3),
+    },
+    "restores": {
+        "copy": partial(restores.check_copy, advertises_original=False),
+        "copy-same-config": partial(restores.check_copy, advertises_original=True),
+        "clone": partial(restores.check_clone, nodes=1),
+        "clone-of-three": partial(restores.check_clone, nodes=3),
+        "lost-nodes-return": restores.check_lost_nodes_return,
+        "restored-twice": restores.check_restored_twice,
+        "readmit": restores.check_readmit,
+        "new-address": partial(restores.check_new_address, is_standby=True),
+        "new-address-unattended": partial(restores.check_new_address, is_standby=False),
+        "one-moved": partial(restores.check_all_moved, nodes=1),
+        "all-moved": partial(restores.check_all_moved, nodes=3),
     },
     "lockouts": {
         "turned-off": lockouts.check_turned_off,

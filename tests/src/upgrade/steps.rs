@@ -35,7 +35,7 @@ pub async fn run_upgrade_test(old: &Path, new: &Path, dir: &Path) -> Result<Upgr
     mesh.report.record_check("no failed requests", requests);
     mesh.monitor.stop.trigger();
     mesh.drill = None;
-    // Stop all daemons first, because a restored node would connect to its former peers.
+    // Stop all daemons first, because a restored node would find them and go on standby.
     mesh.site.kill_all().await;
     for region in REGIONS {
         mesh.report.print_step(&format!("restore the old snapshot of {region}"));

@@ -24,7 +24,8 @@ const LAYERS: [(&str, &str); 10] = [
         "store/codec store/tags node/metrics identity/authz measurements/diversions measurements/outcomes \
          measurements/ejections store/catalog discovery/direct identity/authority store/legacy measurements/quota \
          discovery/registration store/raft store/watch config federation error fuzz identity/pod_directory \
-         node/environment measurements/observe node/context operations/lookup node/cluster_rpc discovery/ingest \
+         node/environment node/history measurements/observe node/context operations/lookup node/cluster_rpc \
+         discovery/ingest \
          node/lifecycle measurements/health operations/what_if operations/drill_monitor operations/drill \
          operations/monitor operations/rollout api app",
     ),

@@ -68,6 +68,7 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
             run("drills", services::check_drills, "no region to evacuate");
         }
     }
+    run("history", nodes::check_history, "");
     run("failover", failover::check_failover, "");
     run("spiffe", trust_domains::check_foreign_bundles, "");
     run("revocation", gaps::check_revocations, "");

@@ -1,4 +1,6 @@
-//! `isthmus registry init`, `snapshot`, `node-token` and `remove-node`: administration of the registry itself.
+//! The subcommands of `isthmus registry`: administration of the registry itself.
+
+mod recovery;
 
 use std::{
     fs,
@@ -24,12 +26,17 @@ pub(crate) async fn run(context: &CommandContext, command: RegistryCommand) -> C
         RegistryCommand::Snapshot(SnapshotCommand::Restore {
             file: Some(file),
             config: Some(config),
+            standby,
             ..
-        }) => restore_snapshot(context, &file, &config).await,
+        }) => restore_snapshot(context, &file, &config, standby).await,
         RegistryCommand::Snapshot(SnapshotCommand::Restore { file, cluster, .. }) => {
             Box::pin(cluster_restore::run(context, file, cluster)).await
         }
         RegistryCommand::Snapshot(SnapshotCommand::Backups(command)) => Box::pin(backups::run(context, command)).await,
+        RegistryCommand::Snapshot(SnapshotCommand::Verify { file }) => recovery::verify_snapshot(context, file).await,
+        RegistryCommand::Promote => recovery::promote_registry(context).await,
+        RegistryCommand::Readmit => recovery::readmit_machines(context).await,
+        RegistryCommand::Readdress { nodes } => recovery::readdress_nodes(context, nodes).await,
         RegistryCommand::NodeToken { ttl } => {
             let (client, ttl_seconds) = (context.connect_client().await?, ttl.as_secs().max(1));
             let token = rpc!(client.create_node_token(CreateNodeTokenRequest { ttl_seconds })).await?;
@@ -76,14 +83,18 @@ async fn init_registry(context: &CommandContext, path: &Path) -> CliResult {
     })
 }
 
-async fn restore_snapshot(context: &CommandContext, file: &Path, path: &Path) -> CliResult {
+async fn restore_snapshot(context: &CommandContext, file: &Path, path: &Path, is_standby: bool) -> CliResult {
     let config = daemon::load_registry_config(path)?;
     let snapshot = fs::File::open(file).or_fail_with(format!("cannot read {}", file.display()))?;
-    registry::restore_node(&config, snapshot).await.map_err(|error| {
+    let restored = match is_standby {
+        true => registry::restore_standby_node(&config, snapshot).await,
+        false => registry::restore_node(&config, snapshot).await,
+    };
+    restored.map_err(|error| {
         CliError::new(CliExitCode::Refused, error).context(format!("{} was not restored", file.display()))
     })?;
     let (region, file, path) = (&config.region, file.display(), path.display());
-    let next = format!("isthmus registry --config {path}, then join its other nodes again");
+    let next = format!("isthmus registry --config {path}, then join its other nodes again, and run isthmus doctor");
     let note = "revocations made after the snapshot are lost; repeat them with `isthmus revoke`, \
                 and remove peers and trust domains that have returned";
     let text = format!("region {region} restored from {file}\nnote: {note}\nnext: {next}");

@@ -20,12 +20,12 @@ use crate::{
 pub(super) const PART_PREFIX: &str = ".isthmus-part-";
 
 #[derive(Serialize)]
-struct SavedSnapshot {
-    file: PathBuf,
-    bytes: u64,
-    region: String,
-    revision: u64,
-    records: usize,
+pub(super) struct SavedSnapshot {
+    pub(super) file: PathBuf,
+    pub(super) bytes: u64,
+    pub(super) region: String,
+    pub(super) revision: u64,
+    pub(super) records: usize,
 }
 
 pub(super) async fn save_snapshot(context: &CommandContext, file: &Path) -> CliResult {

@@ -15,7 +15,7 @@ use std::{
 
 use mesh::{
     identity::SpiffeId,
-    model::{EndpointId, EndpointState, Revision, ServiceName, Timestamp, WireError, WorkloadId},
+    model::{EndpointState, Revision, ServiceName, Timestamp, WireError, WorkloadId},
     net::{
         caller_limits::{CallerLimitConfig, CallerLimitError, CallerLimits},
         grpc::{ConnectionRetirement, GrpcCaller},
@@ -304,7 +304,9 @@ impl AgentSession {
         match message.kind {
             Some(Kind::Attach(mut workload)) => {
                 let pod = workload.pod.take().filter(|_| self.pod.is_none());
-                let lease = self.validate(|it| it.validate_workload(workload, |_| random_endpoint_id()))?;
+                let id = workload.id.clone();
+                let lease =
+                    self.validate(|it| it.validate_workload(workload, |name| it.derive_endpoint_id(&id, name)))?;
                 self.address = SocketAddr::new(lease.address, lease.inbound_port).to_string();
                 if let Some(pod) = pod {
                     let (directory, config) = (self.agents.context.pod_directory.as_ref(), &self.agents.context.config);
@@ -486,10 +488,4 @@ impl AgentSession {
         self.committed_at = committed.revision;
         Ok(agent_reply::Kind::CommittedRevision(committed.revision.0))
     }
-}
-
-/// 64 random bits, unique in the mesh without coordination.
-fn random_endpoint_id() -> EndpointId {
-    let text = format!("ep-{:016x}", fastrand::u64(..));
-    EndpointId::parse(&text).expect("three letters and 16 digits are an RFC 1123 label")
 }

@@ -90,7 +90,10 @@ struct LeaseExpiryTask {
 impl LeaseExpiryTask {
     fn take_expired_orphans(&mut self) -> Vec<LeaseEpoch> {
         let (replica, times) = (&self.deps.replica, self.deps.times);
-        if replica.position().leader.is_none() || replica.position().is_leader && !replica.has_disk_space() {
+        if replica.position().leader.is_none()
+            || replica.position().is_leader && !replica.has_disk_space()
+            || replica.state().holds_snapshot_leases()
+        {
             // No agent can attach without a leader that takes writes, so that time does not count.
             self.orphans = OrphanedLeases::default();
             return Vec::new();

@@ -11,6 +11,7 @@ use mesh::{
     },
 };
 use proto::registry::v1 as pb;
+use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::store::catalog::{GatewayLease, WorkloadLease, WorkloadService};
@@ -144,6 +145,14 @@ impl RegistrationValidator<'_> {
             hostname: message.hostname,
             holder: self.holder,
         })
+    }
+
+    /// 64 bits of a hash, so that a restored registry assigns the IDs by which clients and gateways already route.
+    pub(crate) fn derive_endpoint_id(&self, workload: &str, service: &ServiceName) -> EndpointId {
+        let caller = self.caller.map_or("", SpiffeId::as_str);
+        let hash = Sha256::digest(format!("{caller} {workload} {service}"));
+        let number = u64::from_be_bytes(std::array::from_fn(|index| hash[index]));
+        EndpointId::parse(&format!("ep-{number:016x}")).expect("three letters and 16 digits are an RFC 1123 label")
     }
 
     /// Validates a gateway and builds its lease. An empty region or identity defaults to the caller's.

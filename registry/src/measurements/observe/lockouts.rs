@@ -79,8 +79,11 @@ impl LockoutTable {
             })
         };
         // Anyone who has seen a certificate can be refused in its name.
-        let is_running =
-            |name: &str| WorkloadId::parse(name).is_ok_and(|id| state.workload(&id).is_some_and(|it| !it.unverified));
+        let since = state.own_history().snapshot_epoch;
+        let is_running = |name: &str| {
+            WorkloadId::parse(name)
+                .is_ok_and(|id| state.workload(&id).is_some_and(|it| !it.unverified && it.epoch > since))
+        };
         machines
             .iter()
             .filter(|((_, name), _)| !name.as_deref().is_some_and(is_running))

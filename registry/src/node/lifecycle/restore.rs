@@ -10,7 +10,14 @@ use super::{
     init::{self, FIRST_NODE_ID},
     renew::create_placeholder_identity,
 };
-use crate::{config::Config, identity::authority::IssuingCa, store::raft};
+use crate::{
+    config::Config,
+    identity::authority::IssuingCa,
+    store::{
+        catalog::{CatalogState, RestoreStage},
+        raft::{self, storage::ReplicaStorage},
+    },
+};
 
 /// Restores a snapshot into an empty `data_dir`. The node then starts as the region's only voter, and others join with
 /// tokens.
@@ -18,6 +25,16 @@ use crate::{config::Config, identity::authority::IssuingCa, store::raft};
 /// # Errors
 /// If the directory is not empty, or the file is not a snapshot of this region.
 pub async fn restore_node(config: &Config, from: File) -> Result<(), RegistryNodeError> {
+    restore_node_at_stage(config, from, RestoreStage::Unconfirmed).await
+}
+
+/// Like [`restore_node`], but the node serves only operators until one promotes it.
+#[doc(hidden)]
+pub async fn restore_standby_node(config: &Config, from: File) -> Result<(), RegistryNodeError> {
+    restore_node_at_stage(config, from, RestoreStage::Standby).await
+}
+
+async fn restore_node_at_stage(config: &Config, from: File, stage: RestoreStage) -> Result<(), RegistryNodeError> {
     let disk = NodeDataDir::new(&config.data_dir);
     disk.require_empty()?;
     let settings = config.replica_config(FIRST_NODE_ID);
@@ -25,7 +42,13 @@ pub async fn restore_node(config: &Config, from: File) -> Result<(), RegistryNod
         path: settings.data_dir.clone(),
         fault,
     };
-    let restored = raft::restore_snapshot(&settings, init::build_membership_entry(config), from)?;
+
+    let storage = ReplicaStorage::directory(settings.data_dir.clone());
+    let begin = |state: &mut CatalogState, revision, nodes: &[String]| {
+        state.begin_restore(stage, revision, nodes, &config.advertise.api, clock::wall());
+    };
+    let restored =
+        raft::restore_edited_snapshot(storage, &settings, init::build_membership_entry(config), from, begin)?;
     if restored.region.as_ref() != Some(&config.region) {
         // Clean up so that the restore can be retried with the right snapshot. If this fails, the retry reports that
         // the directory is in use.
@@ -36,6 +59,7 @@ pub async fn restore_node(config: &Config, from: File) -> Result<(), RegistryNod
             None => spoiled("the snapshot has no region"),
         });
     }
+
     // The CA is in the catalog, so open the restored replica to read it.
     let identity = create_placeholder_identity(&config.region, &config.trust_domain)?;
     let (replica, tasks) = Box::pin(init::open_offline_replica(config, identity)).await?;

@@ -7,6 +7,7 @@ mod drill;
 mod drill_run;
 mod export;
 mod finding;
+mod history;
 mod import;
 mod lapse;
 mod lease;
@@ -174,7 +175,8 @@ impl BatchTransaction<'_> {
                 bundle,
                 authority,
             } => self.init_region(region, trust_domain, *incarnation, bundle, authority),
-            CatalogCommand::AttachWorkload(lease) => self.attach_workload(lease),
+            CatalogCommand::AttachWorkload(lease) => self.attach_workload_over_snapshot(lease),
+            CatalogCommand::ChangeHistory(change) => self.change_history(change),
             CatalogCommand::AttachGateway(lease) => self.attach_gateway(lease),
             CatalogCommand::SetWorkloadState { workload, epoch, state } => {
                 self.set_workload_state(workload, *epoch, *state)

@@ -21,7 +21,8 @@ use thiserror::Error;
 
 use super::{
     AuthorityRecord, DigestCheckpoint, DirectEndpointChange, DivergenceFinding, DivergenceSubject, DrillRunState,
-    GatewayLease, LeaseHolderId, ObjectChange, RotateStep, TrustDomainRecord, WorkloadAccount, WorkloadLease,
+    GatewayLease, HistoryChange, LeaseHolderId, ObjectChange, RotateStep, TrustDomainRecord, WorkloadAccount,
+    WorkloadLease,
 };
 
 /// A change to the catalog, replicated through Raft. Each `epoch` is the one that [`CommandReply::Attached`] returned.
@@ -206,6 +207,7 @@ pub enum CatalogCommand {
         jwks: String,
         error: String,
     },
+    ChangeHistory(HistoryChange),
 }
 
 /// A change of revocations, or of what a later revocation must know. Operators are named by the ID that would revoke them.

@@ -15,6 +15,8 @@ const LAPSE_PREFIX: &str = "lapse/";
 pub(crate) enum CredentialCutoff<'a> {
     /// The upgrade to [`super::CUTOFF_LEVEL`] or the last restore. Revocations from before it may be lost.
     HistoryBegan,
+    /// An operator set the account's grant after the last restore, which overrides all receipts.
+    GrantSet(&'a WorkloadAccount),
     RevocationUndone(&'a RevocationId),
     TenantCreated(&'a TenantId),
     /// A binding with `renewWithToken` was changed or removed.
@@ -35,6 +37,7 @@ impl CatalogState {
     pub(super) fn cutoff_key(&self, cutoff: CredentialCutoff<'_>) -> String {
         match cutoff {
             CredentialCutoff::HistoryBegan => format!("history/{}", self.incarnation().0),
+            CredentialCutoff::GrantSet(account) => format!("grant/{}/{account}", self.incarnation().0),
             CredentialCutoff::RevocationUndone(id) => format!("undone/{id}"),
             CredentialCutoff::TenantCreated(id) => format!("tenant/{id}"),
             CredentialCutoff::TokenBindingEnded(account) => format!("oidc/{account}"),

@@ -67,7 +67,7 @@ pub struct WorkloadService {
     pub ports: Vec<Port>,
     /// Whether the service is headless: its name resolves to endpoints instead of a virtual IP.
     pub headless: bool,
-    /// The endpoint's ID: random, unique in the mesh, chosen by the proposer and kept across reattachments.
+    /// The endpoint's ID: unique in the mesh, chosen by the proposer and kept across reattachments.
     pub endpoint: EndpointId,
 }
 

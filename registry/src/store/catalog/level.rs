@@ -56,6 +56,8 @@ pub(super) const SERVICE_STATES_LEVEL: u32 = 12;
 const OIDC_LEVEL: u32 = 12;
 /// Lapse notices, suspended OidcBindings, and tenants that outlast their home region.
 pub(crate) const REMOVALS_LEVEL: u32 = 13;
+/// The stages of a restore, and replaced incarnations.
+const HISTORY_LEVEL: u32 = 13;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.
@@ -121,6 +123,7 @@ impl CatalogCommand {
             },
             Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => SPIFFE_LEVEL,
             Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
+            Self::ChangeHistory(_) => HISTORY_LEVEL,
         }
     }
 }

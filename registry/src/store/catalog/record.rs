@@ -141,6 +141,7 @@ impl CatalogState {
             RecordKey::Cutoff(name) => encode_value(out, self.cutoffs.get(name)?),
             RecordKey::OidcIssuer(name) => encode_value(out, self.oidc_issuers.get(name)?),
             RecordKey::OidcBinding(name) => encode_value(out, self.oidc_bindings.get(name)?),
+            RecordKey::History(region) => encode_value(out, self.histories.get(region)?),
             RecordKey::Maintenance(id) => encode_value(out, self.maintenance.get(id)?),
             RecordKey::Account(account) => encode_value(out, self.accounts.get(account)?),
             RecordKey::Object(id) => encode_value(out, self.objects.get(id)?),
@@ -204,6 +205,7 @@ impl CatalogState {
             single(RecordKey::SigningRequest),
             map_record_keys(&self.oidc_issuers, RecordKey::OidcIssuer),
             map_record_keys(&self.oidc_bindings, RecordKey::OidcBinding),
+            map_record_keys(&self.histories, RecordKey::History),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
         kinds.into_iter().flatten()
@@ -274,6 +276,7 @@ impl CatalogState {
             RecordKey::Cutoff(name) => decode_into_map(&mut self.cutoffs, name, key, bytes)?,
             RecordKey::OidcIssuer(name) => decode_into_map(&mut self.oidc_issuers, name, key, bytes)?,
             RecordKey::OidcBinding(name) => decode_into_map(&mut self.oidc_bindings, name, key, bytes)?,
+            RecordKey::History(region) => decode_into_map(&mut self.histories, region, key, bytes)?,
             RecordKey::Maintenance(id) => decode_into_map(&mut self.maintenance, id, key, bytes)?,
             RecordKey::Account(account) => decode_into_map(&mut self.accounts, account, key, bytes)?,
             RecordKey::Object(id) => decode_into_map(&mut self.objects, id, key, bytes)?,

@@ -61,6 +61,7 @@ pub(super) enum RecordKey {
     Cutoff(String),
     OidcIssuer(String),
     OidcBinding(String),
+    History(RegionId),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -147,6 +148,7 @@ impl RecordKey {
             Self::Cutoff(name) => join_key_parts(40, &[name]),
             Self::OidcIssuer(name) => join_key_parts(41, &[name]),
             Self::OidcBinding(name) => join_key_parts(42, &[name]),
+            Self::History(region) => join_key_parts(43, &[region]),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -207,6 +209,7 @@ impl RecordKey {
             40 => Self::Cutoff(part()?.to_owned()),
             41 => Self::OidcIssuer(part()?.to_owned()),
             42 => Self::OidcBinding(part()?.to_owned()),
+            43 => Self::History(part()?.parse().ok()?),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

@@ -40,6 +40,7 @@ pub struct CatalogState {
     pub(super) tokens: OrdMap<TokenDigest, Arc<TokenRecord>>,
     /// The named operator who created a token.
     pub(super) token_creators: OrdMap<TokenDigest, Arc<RevocationId>>,
+    pub(super) histories: OrdMap<RegionId, Arc<super::HistoryRecord>>,
     pub(super) cutoffs: OrdMap<String, Timestamp>,
     pub(super) operators: OrdMap<RevocationId, Arc<OperatorRecord>>,
     pub(super) revocations: OrdMap<RevocationId, Arc<RevocationRecord>>,

@@ -2,8 +2,8 @@
 //! Deterministic, no I/O.
 
 use super::{
-    CatalogCommand, CommandRejection, CommandReply, DivergenceSubject, DrillPhase, LeaseHolderId, RevocationChange,
-    RotateStep, RotationStage, TokenGrant, digest::DigestCategory,
+    CatalogCommand, CommandRejection, CommandReply, DivergenceSubject, DrillPhase, HistoryChange, LeaseHolderId,
+    RestoreStage, RevocationChange, RotateStep, RotationStage, TokenGrant, digest::DigestCategory,
 };
 use crate::store::tags::tags;
 
@@ -58,6 +58,23 @@ tags!(CatalogCommand {
     46 => SetOidcIssuer { name, spec },
     47 => SetOidcBinding { name, spec },
     48 => PutOidcKeys { name, expected, jwks, error },
+    49 => ChangeHistory(change),
+});
+
+tags!(HistoryChange {
+    0 => SetStage { from, to },
+    1 => Promote,
+    2 => Readmit,
+    3 => AddPredecessors { region, incarnations },
+    4 => Regrant { account, grant },
+});
+
+tags!(RestoreStage {
+    0 => Standby,
+    1 => Unconfirmed,
+    2 => Gathering,
+    3 => Importing,
+    4 => Current,
 });
 
 tags!(RevocationChange {

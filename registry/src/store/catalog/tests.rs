@@ -4,6 +4,7 @@ mod accounts;
 mod digests;
 mod drill_runs;
 pub(crate) mod golden;
+pub(crate) mod history;
 mod leases;
 mod objects;
 pub(crate) mod oidc;

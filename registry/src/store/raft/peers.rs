@@ -51,6 +51,8 @@ pub(crate) struct RaftPeers {
     table: Mutex<BTreeMap<u64, Arc<RaftPeer>>>,
     /// A leaf lock.
     pub(super) witness: Mutex<LogWitness>,
+    /// Where an operator says that nodes are, by their ID and their address in the membership. A leaf lock.
+    pub(super) moved: Mutex<BTreeMap<(u64, String), String>>,
     pub(super) membership_history: MembershipHistory,
     /// Set to true when a peer reports that this node was removed.
     pub(super) removed: watch::Sender<bool>,
@@ -95,6 +97,7 @@ impl RaftPeers {
             started_at: clock::now(),
             table: Mutex::default(),
             witness: Mutex::default(),
+            moved: Mutex::default(),
             membership_history: MembershipHistory {
                 me,
                 was_member: AtomicBool::new(false),
@@ -109,6 +112,9 @@ impl RaftPeers {
         if let Some(peer) = table.get(&id).filter(|peer| peer.address == node.raft_address) {
             return Arc::clone(peer);
         }
+        self.moved
+            .lock()
+            .retain(|(moved, from), _| *moved != id || *from == node.raft_address);
         let peer = Arc::new(RaftPeer::new(id, node));
         table.insert(id, Arc::clone(&peer));
         peer
@@ -139,9 +145,10 @@ impl RaftPeers {
         A: DeserializeOwned,
     {
         let request = self.encode_request(peer, body)?;
+        let moved = self.moved.lock().get(&(peer.id, peer.address.clone())).cloned();
         let to = TargetNode {
             id: peer.id,
-            address: &peer.address,
+            address: moved.as_ref().unwrap_or(&peer.address),
         };
         let called = self.transport.call(to, method, request).await;
         let reply = called.map_err(|failed| match failed {

@@ -141,6 +141,7 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         // workload.
         CatalogCommand::AttachWorkload(_)
         | CatalogCommand::AttachGateway(_)
+        | CatalogCommand::ChangeHistory(_)
         | CatalogCommand::ChangeObject(_)
         | CatalogCommand::ChangeRevocations(_)
         | CatalogCommand::Together(_)

@@ -15,6 +15,7 @@ use super::{
     storage::ReplicaStorage,
     type_config::{LogId, Vote},
 };
+use crate::store::catalog::CatalogState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotSummary {
@@ -66,7 +67,18 @@ pub fn restore_snapshot_on(
     storage: ReplicaStorage,
     settings: &RaftConfig,
     node: NodeAddresses,
+    from: impl Read,
+) -> Result<RestoreSummary, ReplicaOpenError> {
+    restore_edited_snapshot(storage, settings, node, from, |_, _, _| {})
+}
+
+/// Lets `edit` change the catalog first. It also gets the snapshot's revision and its members' API addresses.
+pub(crate) fn restore_edited_snapshot(
+    storage: ReplicaStorage,
+    settings: &RaftConfig,
+    node: NodeAddresses,
     mut from: impl Read,
+    edit: impl FnOnce(&mut CatalogState, Revision, &[String]),
 ) -> Result<RestoreSummary, ReplicaOpenError> {
     let path = settings.data_dir.as_path();
     let io = |source| ReplicaOpenError::Io {
@@ -78,11 +90,15 @@ pub fn restore_snapshot_on(
             return Err(ReplicaOpenError::NotEmpty { path: path.to_owned() });
         }
     }
-    let (old, state) = snapshot::read_snapshot(&mut from)?;
+
+    let (old, mut state) = snapshot::read_snapshot(&mut from)?;
+    let index = old.last.map_or(0, |last| last.index);
+    let addresses: Vec<_> = old.membership.nodes().map(|(_, it)| it.api_address.clone()).collect();
+    edit(&mut state, Revision(index), &addresses);
+
     let incarnation = new_incarnation(old.incarnation);
     let state = state.with_incarnation(incarnation);
     let id = settings.node_id.0;
-    let index = old.last.map_or(0, |last| last.index);
     // Write a snapshot in which this node is the only voter and the whole log is purged. Keep the Raft term, which
     // nothing outside the group sees.
     let term = old.last.map_or(1, |last| last.leader_id.term.max(1));

@@ -44,6 +44,12 @@ impl RaftReplica {
         self.nodes().into_iter().filter(move |status| status.id.0 != own)
     }
 
+    /// Dials a member at another Raft address, until the membership has a new one for it.
+    pub(crate) fn redirect_node(&self, member: NodeStatus, address: String) {
+        let known = (member.id.0, member.node.raft_address);
+        self.core.peers.moved.lock().insert(known, address);
+    }
+
     /// Sends a request to another node. Returns `None` if the call fails or times out.
     pub(crate) async fn call_node(
         &self,

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use super::{
     CatalogPublisher, CatalogVersion, ChangeHistory, PublishedEntry, WatchScope,
     digests::RecentCatalogDigests,
+    gate::HistoryGate,
     shared_update::WatchUpdateCache,
     sidecars::{SidecarFeed, SidecarSubscriber},
     status::SubscriberTable,
@@ -44,6 +45,7 @@ pub struct WatchHub {
     /// Reads the catalog view that this node's DNS and admin API use. Created on first use.
     views: Mutex<Option<ViewReader>>,
     digests: Mutex<RecentCatalogDigests>,
+    pub(crate) gate: HistoryGate,
 }
 
 impl WatchHub {
@@ -65,6 +67,7 @@ impl WatchHub {
             subscribers: SubscriberTable::new(metrics),
             views: Mutex::new(None),
             digests: Mutex::default(),
+            gate: HistoryGate::default(),
         })
     }
 

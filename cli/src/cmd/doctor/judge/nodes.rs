@@ -5,6 +5,20 @@ use mesh::net::grpc::ReachError;
 use super::{DiagnosisContext, DoctorCheckFindings, format_node_ids, is_port_closed};
 use crate::cmd::doctor::gather::{NodeProbe, NodeProbeOutcome};
 
+const MOVED_ADVICE: &str = "if the nodes have new addresses: isthmus registry readdress HOST:PORT HOST:PORT ...";
+
+fn has_moved_node(case: &DiagnosisContext<'_>) -> bool {
+    let mut found = case.reports.iter().flat_map(|report| &report.facts.findings);
+    found.any(|it| it.name == "registry-moved")
+}
+
+/// Yields nothing unless the registry was copied, restored or moved.
+pub(super) fn check_history(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    for name in ["registry-copy", "restore-pending", "registry-moved"] {
+        case.add_node_findings(name, findings);
+    }
+}
+
 /// Reports nodes that did not return a diagnosis.
 pub(super) fn check_reachability(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     for probe in &case.inputs.probes {
@@ -24,6 +38,9 @@ pub(super) fn check_reachability(case: &DiagnosisContext<'_>, findings: &mut Doc
     for node in &case.down {
         let text = format!("node {node} is unreachable from this machine and the other nodes");
         let mut next = "start it (isthmus registry --config FILE)".to_owned();
+        if !case.has_quorum && has_moved_node(case) {
+            MOVED_ADVICE.clone_into(&mut next);
+        }
         // Removing a node takes a quorum.
         if case.has_quorum {
             next += &format!(", or replace it: isthmus registry remove-node {node}, then join a new one");
@@ -96,6 +113,7 @@ pub(super) fn check_quorum(case: &DiagnosisContext<'_>, findings: &mut DoctorChe
         let majority = voters.len() / 2 + 1;
         let text = format!("{} voters need {majority} for a quorum: {which}{why}", voters.len());
         let next = "start the nodes that are down; if they are lost for good: docs/runbooks/no-quorum.md";
+        let next = if has_moved_node(case) { MOVED_ADVICE } else { next };
         return findings.add_fault("no-quorum", &text, next);
     }
     for report in case.reports.iter().filter(|report| report.facts.no_quorum.is_some()) {

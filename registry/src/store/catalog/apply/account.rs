@@ -10,6 +10,7 @@ use mesh::model::ServiceName;
 use super::{BatchTransaction, CommandResult, conflict_error};
 use crate::store::catalog::{
     AccountGrant, CommandRejection, CommandReply, LeaseHolderId, WEIGHT_MAX_DEFAULT, WorkloadAccount, WorkloadLease,
+    cutoff::CredentialCutoff,
 };
 
 impl BatchTransaction<'_> {
@@ -33,6 +34,9 @@ impl BatchTransaction<'_> {
         };
         let too_much = self.state.workloads_exceeding_grant(account, &allowance);
         self.put_account(account, allowance);
+        if !self.state.own_history().predecessors.is_empty() {
+            self.set_cutoff(CredentialCutoff::GrantSet(account), Some(self.at));
+        }
         for id in too_much {
             // The workload's proxy will reattach and get an error that names what is no longer allowed.
             self.remove_lease(&LeaseHolderId::Workload(id))?;

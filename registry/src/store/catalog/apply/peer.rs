@@ -7,7 +7,7 @@ use mesh::model::{ImportPolicy, RegionId, RegionStatus, Timestamp};
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error};
 use crate::store::catalog::{
     CommandReply, DivergenceSubject, PeerImportState, PeerRecord, REMOVALS_LEVEL, TokenGrant, cutoff::CredentialCutoff,
-    digest::RejectedImports,
+    digest::RejectedImports, record_key::RecordKey,
 };
 
 impl BatchTransaction<'_> {
@@ -20,6 +20,11 @@ impl BatchTransaction<'_> {
         if record.bundle.region() != region {
             let text = format!("region {region} sent the bundle of region {}", record.bundle.region());
             return Err(conflict_error(text));
+        }
+        if self.state.history_of(region).has_replaced(record.incarnation) {
+            return Err(conflict_error(format!(
+                "this node of {region} is from before its region was restored; stop it"
+            )));
         }
         if self.state.foreign_domain(domain).is_some() {
             let text = format!("{domain} is a foreign trust domain here; run `isthmus trust-domains remove {domain}`");
@@ -81,6 +86,9 @@ impl BatchTransaction<'_> {
         self.set_rejected_imports(region, RejectedImports::default());
         self.set_divergence(&DivergenceSubject::Peer(region.clone()), None);
         self.set_peer(region, None);
+        if self.state.histories.remove(region).is_some() {
+            self.mark_written(RecordKey::History(region.clone()));
+        }
 
         if self.state.level() >= REMOVALS_LEVEL {
             self.set_cutoff(CredentialCutoff::PeerRemoved(region), Some(self.at));

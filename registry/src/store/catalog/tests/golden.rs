@@ -15,9 +15,9 @@ use crate::{
     golden::{GoldenFile, samples},
     store::catalog::{
         AuthorityRecord, CatalogCommand, CatalogState, CommandRejection, CommandReply, DigestCheckpoint,
-        DivergenceFinding, DivergenceSubject, DrillPhase, DrillRunState, FailoverDrill, ImportSet, LEVEL,
-        LeaseHolderId, NextRoot, RevocationChange, RotateStep, TokenGrant, TokenRecord, digest::DigestCategory,
-        record_key::RecordKey, testing::*,
+        DivergenceFinding, DivergenceSubject, DrillPhase, DrillRunState, FailoverDrill, HistoryChange, ImportSet,
+        LEVEL, LeaseHolderId, NextRoot, RestoreStage, RevocationChange, RotateStep, TokenGrant, TokenRecord,
+        digest::DigestCategory, record_key::RecordKey, testing::*,
     },
 };
 
@@ -141,6 +141,7 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         SetOidcIssuer => set_issuer("cloud", Some(sample_issuer())),
         SetOidcBinding => set_binding("pay", Some(sample_binding())),
         PutOidcKeys => put_keys(Revision(40)),
+        ChangeHistory => sample_history_change(),
     })
 }
 
@@ -152,6 +153,20 @@ fn sample_drill_run(expected: Option<Revision>) -> CatalogCommand {
     });
     let id = parse_id("d-1");
     CatalogCommand::PutDrillRun { id, expected, run }
+}
+
+fn sample_history_change() -> CatalogCommand {
+    CatalogCommand::ChangeHistory(sample_history_changes().swap_remove(0).1)
+}
+
+pub(crate) fn sample_history_changes() -> Vec<(&'static str, HistoryChange)> {
+    samples!(crate::store::catalog::HistoryChange, {
+        AddPredecessors => HistoryChange::AddPredecessors { region: parse_id("us"), incarnations: vec![Incarnation(300)] },
+        SetStage => HistoryChange::SetStage { from: RestoreStage::Gathering, to: RestoreStage::Importing },
+        Promote => HistoryChange::Promote,
+        Readmit => HistoryChange::Readmit,
+        Regrant => HistoryChange::Regrant { account: parse_id("shop/blog"), grant: Default::default() },
+    })
 }
 
 fn sample_drill_lease() -> CatalogCommand {
@@ -295,6 +310,7 @@ fn build_full_catalog() -> CatalogState {
         direct_endpoint_command(),
         set_issuer("cloud", Some(sample_issuer())),
         set_binding("pay", Some(sample_binding())),
+        sample_history_change(),
     ];
     for command in commands {
         let reply = world.apply_command(command.clone());
@@ -324,6 +340,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Cutoff(_) => "Cutoff",
         RecordKey::OidcIssuer(_) => "OidcIssuer",
         RecordKey::OidcBinding(_) => "OidcBinding",
+        RecordKey::History(_) => "History",
         RecordKey::Authority => "Authority",
         RecordKey::Drill(_) => "Drill",
         RecordKey::Override(_) => "Override",
@@ -346,7 +363,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 36;
+const KINDS: usize = 37;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

@@ -30,8 +30,8 @@ use crate::{
             CommandBatch,
             testing::parse_id,
             tests::golden::{
-                sample_commands, sample_rejections, sample_replies, sample_revocation_changes, sample_rotation_steps,
-                sample_token_grants,
+                sample_commands, sample_history_changes, sample_rejections, sample_replies, sample_revocation_changes,
+                sample_rotation_steps, sample_token_grants,
             },
         },
         raft::{
@@ -282,6 +282,9 @@ fn add_response_samples(book: &mut GoldenFile) {
     }
     for (name, refusal) in sample_rejections() {
         add_sample(book, &format!("refusal.{name}"), &refusal);
+    }
+    for (name, change) in sample_history_changes() {
+        add_sample(book, &format!("history.{name}"), &change);
     }
     for (name, change) in sample_revocation_changes() {
         add_sample(book, &format!("revocation.{name}"), &change);
