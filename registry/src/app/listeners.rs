@@ -105,7 +105,8 @@ impl BoundListeners {
             context.tasks.spawn(name, ExitPolicy::StopProcess, served);
         };
         let raft = context.replica.service(context.identity.clone(), joins);
-        grpc("raft", self.raft, Routes::new(raft), Arc::new(()));
+        let raft = Routes::new(raft).add_service(api::serve_histories(context));
+        grpc("raft", self.raft, raft, Arc::new(()));
         grpc(
             "federation",
             self.federation,

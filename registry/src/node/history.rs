@@ -48,6 +48,7 @@ pub(crate) struct HistoryMonitor {
     node: NodeId,
     process: u64,
     address: String,
+    raft_address: String,
     /// The API address in the membership at startup, if the node advertises other addresses now.
     moved_from: Option<String>,
     started: Instant,
@@ -97,6 +98,7 @@ impl HistoryMonitor {
             node,
             process: fastrand::u64(..),
             address: own.api.clone(),
+            raft_address: own.raft.clone(),
             moved_from: moved.map(|it| it.api_address),
             started: clock::now(),
             fenced: OnceLock::new(),
@@ -186,7 +188,12 @@ impl HistoryMonitor {
     async fn probe_nodes(&self) -> HistorySurvey {
         let (history, own) = (self.replica.state().own_history(), self.card());
         let mut addresses: BTreeSet<_> = history.former_nodes.iter().chain(&self.moved_from).cloned().collect();
-        addresses.extend(self.replica.api_addresses());
+        if own.incarnation == 0 {
+            // Nodes can share an API address, but not this one.
+            addresses.insert(self.raft_address.clone());
+        } else {
+            addresses.extend(self.replica.api_addresses());
+        }
         let probes: Vec<_> = addresses
             .iter()
             .map(|it| self.probe(it, self.identity.trust_domain(), &own))
@@ -201,7 +208,7 @@ impl HistoryMonitor {
                 Ok(card) if are_twins(&own, &card) && !has_moved_for_good(&own, &card) => {
                     self.fence(&format!(
                         "this is a clone of node {}, which runs at {address}",
-                        self.node
+                        card.node
                     ));
                 }
                 Ok(card) if !are_different_histories(&own, &card) => survey.has_former_address |= is_former,
@@ -261,8 +268,11 @@ impl HistoryMonitor {
     }
 }
 
-fn are_twins(a: &HistoryCard, b: &HistoryCard) -> bool {
-    (a.incarnation, a.node) == (b.incarnation, b.node) && a.process != b.process
+/// A clone that took its old disk for damage has a new ID and no catalog, and finds the original at its Raft address.
+fn are_twins(caller: &HistoryCard, called: &HistoryCard) -> bool {
+    let is_rebuilding = caller.incarnation == 0 && caller.api_address == called.api_address;
+    let is_same_node = (caller.incarnation, caller.node) == (called.incarnation, called.node);
+    (is_same_node || is_rebuilding) && caller.process != called.process
 }
 
 /// A node that is joining has no incarnation yet.
