@@ -16,12 +16,17 @@ use crate::{
     },
 };
 
-/// Ends a lease stream if the registry goes on standby, or the proxy needs a newer receipt.
+/// After a takeover, about this many streams reopen per heartbeat interval, so that no lease waits for a rate limit.
+const REOPENED_MAX: usize = 100;
+
+/// Ends a lease stream if the registry goes on standby, or the metadata that the client got is out of date.
 pub(super) struct LeaseStreamGuard {
     hub: Arc<WatchHub>,
     /// What the proxy's receipt says; `None` if the client keeps none.
     receipt: Option<(WorkloadAccount, Arc<AccountGrant>)>,
     has_new_definition: bool,
+    /// The client was not told which incarnations are replaced.
+    predates_takeover: bool,
 }
 
 impl LeaseStreamGuard {
@@ -59,6 +64,7 @@ impl LeaseStreamGuard {
             hub: Arc::clone(&context.hub),
             receipt,
             has_new_definition: false,
+            predates_takeover: !state.own_history().has_taken_over(),
         };
         Ok((guard, metadata))
     }
@@ -67,12 +73,17 @@ impl LeaseStreamGuard {
     pub(super) fn may_send(&mut self, reply: &AgentReply) -> bool {
         let state = self.hub.state();
         self.has_new_definition |= matches!(reply.kind, Some(Kind::Attached(_)));
-        let needs_receipt = matches!(reply.kind, Some(Kind::Heartbeat(_)))
+        let is_heartbeat = matches!(reply.kind, Some(Kind::Heartbeat(_)));
+        let needs_history = is_heartbeat
+            && self.predates_takeover
+            && state.own_history().has_taken_over()
+            && fastrand::usize(..=state.lease_count()) < REOPENED_MAX;
+        let needs_receipt = is_heartbeat
             && std::mem::take(&mut self.has_new_definition)
             && self
                 .receipt
                 .as_ref()
                 .is_some_and(|(account, grant)| state.account_grant(account) != *grant);
-        !needs_receipt && gate::refuse_on_standby(&state).is_ok()
+        !needs_history && !needs_receipt && gate::refuse_on_standby(&state).is_ok()
     }
 }
