@@ -44,7 +44,7 @@ macro_rules! rpc {
 /// Client for one region's admin API.
 #[derive(Clone)]
 pub struct RegistryAdminClient {
-    admin: AdminClient<Channel>,
+    channel: Channel,
     addresses: String,
     timeout: Duration,
     local: bool,
@@ -67,12 +67,21 @@ impl RegistryAdminClient {
             channel.map_err(|_| build_unreachable_error(&listed, anyhow!("no response within {timeout:?}")))?;
         let channel = channel.map_err(|error| build_unreachable_error(&listed, error.into()))?;
         Ok(Self {
-            admin: AdminClient::new(channel).max_decoding_message_size(ADMIN_RESPONSE_BYTES_MAX),
+            channel,
             addresses: listed,
             timeout,
             local: false,
             nodes_file: None,
         })
+    }
+
+    /// Moves to another of `addresses` if that node has a quorum and the connected one has none.
+    #[doc(hidden)]
+    pub async fn prefer_quorum(mut self, addresses: &[String], identity: LocalIdentity) -> Self {
+        let expect = ExpectedPeer::System(SystemRole::Registry, identity.trust_domain());
+        let (credentials, timeouts) = (identity.into(), ChannelTimeouts::default());
+        self.channel = grpc::prefer_quorum(self.channel, addresses, &credentials, &expect, timeouts).await;
+        self
     }
 
     /// Lets the connected registry node answer reads from its own state, without confirming that state with the Raft
@@ -106,7 +115,8 @@ impl RegistryAdminClient {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let unreachable = |text: &str| build_unreachable_error(&self.addresses, anyhow!("{text}"));
-        match tokio::time::timeout(self.timeout, call(self.admin.clone())).await {
+        let admin = AdminClient::new(self.channel.clone()).max_decoding_message_size(ADMIN_RESPONSE_BYTES_MAX);
+        match tokio::time::timeout(self.timeout, call(admin)).await {
             Ok(Ok(response)) => {
                 self.cache_node_addresses(response.metadata());
                 Ok(response.into_inner())

@@ -18,12 +18,16 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:15012";
 pub(crate) const REGISTRY_FILE: &str = "registry";
 const NODES_FILE: &str = "nodes";
 
-/// Connects to the first reachable node.
+/// Connects to the first reachable node. Without `--local`, prefers one that has a quorum.
 pub(crate) async fn connect_registry(
     global: &GlobalOptions,
     identity: LocalIdentity,
 ) -> CliResult<RegistryAdminClient> {
-    let client = RegistryAdminClient::dial(&list_all_addresses(global)?, identity, global.timeout).await?;
+    let addresses = list_all_addresses(global)?;
+    let mut client = RegistryAdminClient::dial(&addresses, identity.clone(), global.timeout).await?;
+    if !global.local {
+        client = client.prefer_quorum(&addresses, identity).await;
+    }
     Ok(client
         .with_local_reads(global.local)
         .with_nodes_file(global.credentials.join(NODES_FILE)))

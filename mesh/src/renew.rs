@@ -1,8 +1,9 @@
 //! Obtains and renews the process's SVID. Uses the saved SVID if it is valid, otherwise exchanges it or a join token for a new one,
-//! and renews it at half its lifetime. A registry outage has no effect until the certificate expires.
+//! and renews it early. A registry outage has no effect until the certificate expires.
 
 mod application;
 mod error;
+mod expiry;
 mod join_credential;
 mod oidc;
 mod persist;
@@ -12,6 +13,8 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 pub use application::request_application_svid;
 pub use error::ObtainIdentityError;
+#[doc(hidden)]
+pub use expiry::{ExpiryForecast, hold_readiness_while_expired, renewal_interval, renewal_time};
 pub use join_credential::PodCredentials;
 use metrics::{Counter, Gauge};
 #[doc(hidden)]
@@ -25,7 +28,7 @@ use tracing::{error, info, warn};
 use self::{
     error::CertIssueError,
     join_credential::{JoinCredential, JoinProof},
-    persist::{IssuedSvid, SavedIdentity, load_saved_identity, save_issued_svid},
+    persist::{IdentitySaver, IssuedSvid, SavedIdentity, load_saved_identity},
 };
 #[doc(hidden)]
 pub use crate::compat::renew::*;
@@ -118,6 +121,7 @@ pub async fn obtain_identity(
         .as_ref()
         .is_none_or(|svid| is_expected_identity(svid, &settings, credential.as_ref()));
     let saved = if is_own { saved } else { SavedIdentity::default() };
+    let saver = IdentitySaver::spawn(settings.directory.clone(), tasks);
     let identity = match saved
         .svid
         .clone()
@@ -134,12 +138,11 @@ pub async fn obtain_identity(
                 svid: saved.svid,
                 bundle,
             });
-            join_mesh(
-                &settings,
-                order_credentials(expired.as_ref(), credential.as_ref()),
-                tasks.shutdown(),
-            )
-            .await?
+            let credentials = order_credentials(expired.as_ref(), credential.as_ref());
+            let issued = join_mesh(&settings, credentials, tasks.shutdown()).await?;
+            let identity = accept_issued_svid(&settings, &issued)?;
+            saver.save(issued).await;
+            identity
         }
     };
     let (left_help, failed_help) = (
@@ -150,6 +153,7 @@ pub async fn obtain_identity(
         identity: identity.clone(),
         settings,
         credential,
+        saver,
         seconds_left: metrics.gauge("isthmus_certificate_seconds_left", left_help, &[]),
         renewed: metrics.counter("isthmus_certificate_renewed_total", "renewals of the certificate", &[]),
         failed: metrics.counter("isthmus_certificate_renew_failed_total", failed_help, &[]),
@@ -256,7 +260,7 @@ async fn join_mesh(
     settings: &ObtainIdentityOptions,
     credentials: Vec<&JoinCredential>,
     stop: &Shutdown,
-) -> Result<LocalIdentity, ObtainIdentityError> {
+) -> Result<IssuedSvid, ObtainIdentityError> {
     let mut backoff = ExponentialBackoff::new(settings.retry.0, settings.retry.1);
     let mut refusals = vec![0; credentials.len()];
     loop {
@@ -274,7 +278,7 @@ async fn join_mesh(
                 .await
                 .ok_or(ObtainIdentityError::Stopped)?
             {
-                Ok(issued) => return accept_issued_svid(settings, issued).await,
+                Ok(issued) => return Ok(issued),
                 Err(error) => error,
             };
             warn!(target: LOG_TARGET, %error, "no certificate yet");
@@ -295,9 +299,9 @@ async fn join_mesh(
     }
 }
 
-async fn accept_issued_svid(
+fn accept_issued_svid(
     settings: &ObtainIdentityOptions,
-    issued: IssuedSvid,
+    issued: &IssuedSvid,
 ) -> Result<LocalIdentity, ObtainIdentityError> {
     if let Some((namespace, account)) = &settings.expected
         && issued.svid.id().workload() != Some((namespace.clone(), account.clone()))
@@ -310,7 +314,6 @@ async fn accept_issued_svid(
     }
     let identity = LocalIdentity::new(issued.svid.clone(), issued.bundles.iter().cloned())?;
     info!(target: LOG_TARGET, id = %identity.id(), "certificate issued");
-    save_issued_svid(settings.directory.clone(), issued).await;
     Ok(identity)
 }
 
@@ -318,6 +321,7 @@ struct SvidRenewer {
     identity: LocalIdentity,
     settings: ObtainIdentityOptions,
     credential: Option<JoinCredential>,
+    saver: IdentitySaver,
     seconds_left: Gauge,
     renewed: Counter,
     failed: Counter,
@@ -325,16 +329,15 @@ struct SvidRenewer {
 
 impl SvidRenewer {
     async fn run(self) {
-        // The first renewal has no minimum delay, so a saved certificate that is past half its lifetime is renewed
-        // immediately.
+        // The first renewal has no minimum delay, so a saved certificate that is due is renewed immediately.
         let mut earliest = clock::now();
         loop {
-            // Add jitter so that workloads started together do not renew together.
             let svid = self.identity.svid();
             let life = svid.not_after().since(svid.not_before());
+            let jitter = renewal_interval(life).mul_f64(fastrand::f64() * expiry::RENEWAL_JITTER);
             let due = match (&self.settings.workload, svid.name()) {
                 (Some(_), None) => Timestamp(0),
-                _ => svid.renew_at().plus(life.mul_f64(fastrand::f64() / 10.0)),
+                _ => renewal_time(&svid).plus(jitter),
             };
             tokio::select! {
                 () = self.wait_until(due, earliest) => {}
@@ -429,7 +432,7 @@ impl SvidRenewer {
         replaced.map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
         self.renewed.increment(1);
         info!(target: LOG_TARGET, id = %self.identity.id(), seconds_left = seconds_until_expiry(&issued.svid), "certificate renewed");
-        save_issued_svid(self.settings.directory.clone(), issued).await;
+        self.saver.save(issued).await;
         Ok(())
     }
 

@@ -220,6 +220,7 @@ async fn assemble_node(
         pods: machine.pods,
         pod_directory: machine.pod_directory,
         redirects_pods: Default::default(),
+        has_outdated_verifiers: Default::default(),
         addresses: OnceLock::new(),
         diagnose_permits: Arc::new(Semaphore::new(api::DIAGNOSES_MAX)),
     });

@@ -24,7 +24,7 @@ pub use self::{
     signer::{SignerBackend, SignerConfig},
 };
 use crate::{
-    identity::authority::{CaSigner, external::ExternalCaContext, rotate::RotationTiming},
+    identity::authority::{CaSigner, attest, external::ExternalCaContext, rotate::RotationTiming},
     store::raft,
 };
 
@@ -139,9 +139,22 @@ pub struct LeaseConfig {
 /// The `[certificates]` table: lifetime of issued certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateConfig {
-    /// `certificates.lifetime`: lifetime of SVIDs, which are renewed halfway through. Default 1 h: long enough to
-    /// survive a 30-minute registry outage.
+    /// `certificates.lifetime`: lifetime of SVIDs, which are renewed every 30 minutes or halfway through. Default 25 h,
+    /// so that traffic outlasts the registry by a day.
     pub lifetime: Duration,
+}
+
+impl CertificateConfig {
+    const DEFAULT_LIFETIME: Duration = Duration::from_secs(25 * 3600);
+
+    /// The lifetime wherever only expiry ends access: an hour by default. Any other configured value applies as it is.
+    pub(crate) fn short_lifetime(self) -> Duration {
+        if self.lifetime == Self::DEFAULT_LIFETIME {
+            attest::TTL
+        } else {
+            self.lifetime
+        }
+    }
 }
 
 /// `[authority]`: PEM files of an existing CA. Read once, when the region is created.
@@ -171,8 +184,9 @@ impl Config {
             ttl: read_bounded_duration(section, "ttl", 10, 1..=600),
             grace: read_bounded_duration(section, "grace", 10, 0..=600),
         });
-        let (certificates, rejoin_within) = read_section(&file, "certificates", |section| {
-            let lifetime = read_bounded_duration(section, "lifetime", 3600, 60..=7 * 24 * 3600);
+        let (mut certificates, rejoin_within) = read_section(&file, "certificates", |section| {
+            let default = CertificateConfig::DEFAULT_LIFETIME.as_secs();
+            let lifetime = read_bounded_duration(section, "lifetime", default, 60..=7 * 24 * 3600);
             (
                 CertificateConfig { lifetime },
                 read_bounded_duration(section, "rejoin_within", 30 * 24 * 3600, 0..=365 * 24 * 3600),
@@ -183,14 +197,19 @@ impl Config {
             .then(|| read_section(&file, "authority", read_authority_files))
             .flatten();
         let rotation = read_section(&file, "rotation", |it| {
-            signer::read_rotation(it, &listen, certificates.lifetime)
+            signer::read_rotation(it, &listen, certificates.short_lifetime())
         });
-        let read_signer = |section: &ConfigSection| signer::read_signer(section, rotation, certificates.lifetime);
+        // No certificate may outlast its root.
+        if rotation.certificate_max < certificates.lifetime {
+            certificates.lifetime = certificates.short_lifetime();
+        }
+        let read_signer =
+            |section: &ConfigSection| signer::read_signer(section, rotation, certificates.short_lifetime());
         let signer = file
             .has("signer")
             .then(|| read_section(&file, "signer", read_signer))
             .flatten();
-        let limits = LimitConfig::read(&file.section("limits"), certificates.lifetime);
+        let limits = LimitConfig::read(&file.section("limits"), certificates.short_lifetime());
         let raft = raft::RaftConfig::read(&file.section("raft"));
         let dns = read_section(&file, "dns", dns::DnsConfig::read);
         let stop_deadline = read_section(&file, "stop", |section| {
@@ -238,7 +257,7 @@ impl Config {
             region: &self.region,
             domain: &self.trust_domain,
             now,
-            workload_lifetime: self.certificates.lifetime,
+            workload_lifetime: self.certificates.short_lifetime(),
             publish_wait: self.rotation.published_min,
         }
     }
@@ -393,9 +412,26 @@ pub(crate) mod tests {
         assert_eq!(config.listen.api.port(), 15012);
         assert!(config.listen.http.ip().is_loopback(), "plain HTTP stays on the machine");
         assert_eq!(config.lease.ttl, Duration::from_secs(10));
-        assert_eq!(config.certificates.lifetime, Duration::from_secs(3600));
+        assert_eq!(config.certificates.lifetime, Duration::from_secs(25 * 3600));
         assert_eq!(config.trust_domain.as_str(), "eu");
         assert_eq!(config.node.name, "eu-registry");
+    }
+
+    #[test]
+    fn only_the_default_lifetime_is_shortened() {
+        for (text, hours, short_hours) in [
+            ("", 25, 1),
+            ("[certificates]\nlifetime = '24h'", 24, 24),
+            ("[rotation]\nwithdraw_wait = '2h'", 1, 1),
+            ("[signer]\nlifetime = '4h'\ncert_manager.issuer = 'ca'", 25, 1),
+        ] {
+            let Config {
+                certificates, limits, ..
+            } = Config::parse(&format!("{SMALLEST}{text}")).expect(text);
+            assert_eq!(certificates.lifetime.as_secs(), hours * 3600, "{text}");
+            assert_eq!(certificates.short_lifetime().as_secs(), short_hours * 3600, "{text}");
+            assert_eq!(limits.connection_age.as_secs(), short_hours * 1800, "{text}");
+        }
     }
 
     #[test]

@@ -3,7 +3,13 @@
 
 use std::time::Duration;
 
-use mesh::{identity::SpiffeId, model::WireError, ops::format_error_chain};
+pub(crate) use mesh::net::grpc::is_retryable_status;
+use mesh::{
+    identity::SpiffeId,
+    model::WireError,
+    net::grpc::{RETRY_HEADER, RefusalReason},
+    ops::format_error_chain,
+};
 use thiserror::Error;
 use tonic::{Code, Status, metadata::MetadataValue};
 use tracing::warn;
@@ -22,8 +28,9 @@ use crate::{
     },
 };
 
-/// Metadata key of the retry hint.
-const RETRY_METADATA_KEY: &str = "isthmus-retry";
+/// The limits that are rates, for which a client waits on the same connection.
+pub(crate) const CALL_RATE: &str = "calls per second";
+pub(crate) const ATTACH_RATE: &str = "attachments per second";
 
 /// Why a registry API call failed.
 #[derive(Debug, Error)]
@@ -111,6 +118,8 @@ pub(crate) enum RegistryApiError {
     HeartbeatTimeout(Duration),
     #[error("this node is stopping; use another one")]
     Stopping,
+    #[error("this node cannot reach a majority of the registry's nodes; use another one")]
+    CutOff,
     /// This node's copy of the Kubernetes pods is stale, and another node's is not.
     #[error("this node cannot watch the cluster's pods; use another one")]
     StalePods,
@@ -155,6 +164,15 @@ enum RetryHint {
 }
 
 impl RegistryApiError {
+    fn reason(&self) -> RefusalReason {
+        match self {
+            Self::Limited { what, .. } | Self::Busy { what, .. } if [CALL_RATE, ATTACH_RATE].contains(what) => {
+                RefusalReason::RateLimited
+            }
+            _ => RefusalReason::Other,
+        }
+    }
+
     fn classify(&self) -> (Code, RetryHint) {
         match self {
             Self::Propose(error) => classify_propose_error(error),
@@ -185,7 +203,7 @@ impl RegistryApiError {
             Self::Oidc(_) | Self::Revoked(_) => (Code::PermissionDenied, Never),
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),
-            Self::Stopping | Self::StalePods | Self::Empty => (Code::Unavailable, Later),
+            Self::Stopping | Self::CutOff | Self::StalePods | Self::Empty => (Code::Unavailable, Later),
             Self::Authority(_) | Self::Unexpected => (Code::Internal, Never),
         }
     }
@@ -259,8 +277,8 @@ impl From<RegistryApiError> for Status {
             Never => "never",
         };
         let hint = MetadataValue::from_static(retry);
-        status.metadata_mut().insert(RETRY_METADATA_KEY, hint);
-        status
+        status.metadata_mut().insert(RETRY_HEADER, hint);
+        error.reason().add_to(status)
     }
 }
 
@@ -272,15 +290,28 @@ pub(crate) fn check_parsed_field<T, E: ToString>(
     parsed.map_err(|error| WireError::new(name, error).into())
 }
 
-/// Whether the retry hint in `status` allows retrying the same call.
-pub(crate) fn is_retryable_status(status: &Status) -> bool {
-    let hint = status.metadata().get(RETRY_METADATA_KEY);
-    hint.is_some_and(|hint| hint == "later")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn limits_have_a_reason_and_the_texts_that_released_proxies_match() {
+        for (what, is_rate) in [(CALL_RATE, true), (ATTACH_RATE, true), ("agent streams", false)] {
+            let (bound, setting, wait) = (1, "limits.agents", Duration::ZERO);
+            let limited = RegistryApiError::Limited {
+                what,
+                bound,
+                setting,
+                wait,
+            };
+            for status in [limited, RegistryApiError::Busy { what, bound: 1, wait }].map(Status::from) {
+                assert!(is_retryable_status(&status) && status.message().contains("try again"));
+                assert_eq!(status.message().contains("per second"), is_rate);
+                assert_eq!(RefusalReason::of(&status) == RefusalReason::RateLimited, is_rate);
+            }
+        }
+        assert!(ProposeError::Full { bound: 1 }.to_string().contains("try again"));
+    }
 
     #[test]
     fn status_carries_retry_hint() {

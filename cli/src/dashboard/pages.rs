@@ -101,6 +101,7 @@ fn render_certificates(doctor: Option<&DoctorRun>) -> Markup {
         let left = u64::try_from(certificate.not_after_ms.saturating_sub(now)).unwrap_or(0);
         let loss = match certificate.r#use.as_str() {
             "node" => "this registry node becomes unreachable",
+            "workload" => "calls fail; this is the earliest expiry if the registry stops now",
             "authority" => "all proxies, gateways and nodes of this region lose connectivity",
             _ => "no calls to or from this trust domain",
         };

@@ -66,7 +66,7 @@ impl From<tonic::Status> for RegistryCallError {
 }
 
 impl RegistryAdminClient {
-    /// Connects to the first node that responds.
+    /// Connects to the first node that responds, or to another if only that has a quorum.
     pub(super) async fn connect(&self) -> RegistryCallResult<AdminConnection> {
         let expect = ExpectedPeer::System(SystemRole::Registry, self.identity.trust_domain());
         let timeouts = ChannelTimeouts {
@@ -74,7 +74,9 @@ impl RegistryAdminClient {
             ..ChannelTimeouts::default()
         };
         let credentials = self.identity.clone().into();
-        let channel = grpc::connect_first_node(&self.nodes.all_addresses(), &credentials, &expect, timeouts).await?;
+        let addresses = self.nodes.all_addresses();
+        let channel = grpc::connect_first_node(&addresses, &credentials, &expect, timeouts).await?;
+        let channel = grpc::prefer_quorum(channel, &addresses, &credentials, &expect, timeouts).await;
         Ok(AdminClient::new(channel).max_decoding_message_size(mesh::limits::ADMIN_RESPONSE_BYTES_MAX))
     }
 

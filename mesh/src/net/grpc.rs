@@ -8,7 +8,9 @@ mod connection;
 mod exchange;
 mod handshake_queue;
 mod interceptor;
+mod quorum;
 mod reach;
+mod refusal;
 mod server;
 
 use std::{net::SocketAddr, sync::Arc};
@@ -22,7 +24,12 @@ pub use exchange::ConnectionRetirement;
 #[doc(hidden)]
 pub use handshake_queue::ServerLoad;
 pub use interceptor::{AdmissionPermit, AllowAllInterceptor, CallInterceptor};
+pub(crate) use quorum::find_quorum;
+#[doc(hidden)]
+pub use quorum::{FINDS_QUORUM_HEADER, check_quorum, prefer_quorum};
 pub use reach::{ReachError, check_tcp_reachable, check_tls_reachable};
+#[doc(hidden)]
+pub use refusal::{RETRY_HEADER, RefusalReason, is_retryable_status};
 pub use server::{GrpcServerOptions, serve_grpc};
 
 #[doc(hidden)]

@@ -13,11 +13,13 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use crate::{
     identity::{SvidError, write_private_file},
     input::{CREDENTIAL_SIZE, read_stream},
+    ops::retry_save,
 };
 
 pub(crate) use self::connection::RegistryConnection;
@@ -37,6 +39,7 @@ pub struct RegistryNodes {
     discovered: Arc<ArcSwap<Vec<String>>>,
     file: Option<Arc<Path>>,
     pub(crate) history: history::RegistryHistory,
+    unsaved: Arc<Notify>,
     connection: Arc<connection::ConnectionSlot>,
 }
 
@@ -48,6 +51,7 @@ impl From<Vec<String>> for RegistryNodes {
             discovered: Arc::default(),
             file: None,
             history: Default::default(),
+            unsaved: Arc::default(),
             connection: Arc::default(),
         }
     }
@@ -77,6 +81,15 @@ impl RegistryNodes {
         self.configured.iter().chain(others).cloned().collect()
     }
 
+    /// Like [`Self::all_addresses`], but lists a load balancer twice: the first connection may reach a node that hangs.
+    fn addresses_to_dial(&self) -> Vec<String> {
+        let (mut addresses, nodes) = (self.all_addresses(), self.discovered.load());
+        let is_balancer =
+            |address: &&String| nodes.len() > 1 && nodes.iter().filter(|node| node == address).count() != 1;
+        addresses.extend(self.configured.iter().filter(is_balancer).cloned());
+        addresses
+    }
+
     /// Replaces and persists the discovered addresses. An empty list is ignored.
     pub async fn update_discovered(&self, mut discovered: Vec<String>) {
         discovered.retain(|address| is_host_port(address));
@@ -85,12 +98,24 @@ impl RegistryNodes {
             return;
         }
         info!(nodes = ?discovered, "registry nodes");
-        self.discovered.store(Arc::new(discovered.clone()));
-        let Some(file) = self.file.clone() else { return };
-        let saved = tokio::task::spawn_blocking(move || save_node_addresses(&file, &discovered)).await;
-        if let Ok(Err(error)) = saved {
-            warn!(%error, "addresses of registry nodes not saved");
+        self.discovered.store(Arc::new(discovered));
+        if self.save().await.is_err() {
+            self.unsaved.notify_one();
         }
+    }
+
+    /// Repeats each failed save until it succeeds. Runs until dropped.
+    pub(crate) async fn retry_failed_saves(self) {
+        loop {
+            self.unsaved.notified().await;
+            retry_save("the addresses of the registry nodes", || self.save()).await;
+        }
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let Some(file) = self.file.clone() else { return Ok(()) };
+        let discovered = self.discovered.load_full();
+        tokio::task::spawn_blocking(move || save_node_addresses(&file, &discovered).map_err(io::Error::other)).await?
     }
 }
 
@@ -125,6 +150,20 @@ mod tests {
 
     fn to_address_list(nodes: &[&str]) -> Vec<String> {
         nodes.iter().map(|&node| node.to_owned()).collect()
+    }
+
+    #[tokio::test]
+    async fn only_a_load_balancer_is_dialed_twice() {
+        for (discovered, expected) in [
+            (&["a:1", "b:1"][..], &["a:1", "b:1"][..]),
+            (&["b:1"], &["a:1", "b:1"]),
+            (&["b:1", "c:1"], &["a:1", "b:1", "c:1", "a:1"]),
+            (&["a:1", "a:1"], &["a:1", "a:1"]),
+        ] {
+            let nodes = RegistryNodes::from(to_address_list(&["a:1"]));
+            nodes.update_discovered(to_address_list(discovered)).await;
+            assert_eq!(nodes.addresses_to_dial(), expected);
+        }
     }
 
     #[tokio::test]

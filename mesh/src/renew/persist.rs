@@ -1,12 +1,20 @@
-//! Persists the SVID, its key and the bundles issued with it. A disk failure only means that the next start needs the
-//! registry.
+//! Persists the SVID, its key and the bundles issued with it. Failed writes are retried.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use tokio::sync::{Mutex, Notify};
 use tracing::warn;
 
-use crate::identity::{CHAIN_FILE, KEY_FILE, Svid, TrustBundle, write_private_file};
+use crate::{
+    identity::{CHAIN_FILE, KEY_FILE, Svid, SvidError, TrustBundle, write_private_file},
+    ops::retry_save,
+    runtime::{ExitPolicy, TaskSupervisor},
+};
 
 /// The log target. It differs from the module path so that existing log filters keep working.
 const LOG_TARGET: &str = "mesh::identity::renew::kept";
@@ -61,31 +69,66 @@ fn parse_bundle_line(line: &str) -> Option<Arc<TrustBundle>> {
     TrustBundle::new(domain, region, sequence, anchors).ok().map(Arc::new)
 }
 
-/// Saves the SVID and bundles. Failures are only logged.
-pub(super) async fn save_issued_svid(directory: Option<PathBuf>, issued: IssuedSvid) {
-    let Some(directory) = directory else { return };
-    let written = tokio::task::spawn_blocking(move || {
-        let mut text = String::new();
-        for bundle in &issued.bundles {
-            text += &format!("{} {} {}", bundle.trust_domain(), bundle.region(), bundle.sequence());
-            for anchor in bundle.anchors() {
-                text.push(' ');
-                text.push_str(&STANDARD.encode(&anchor));
-            }
-            text.push('\n');
-        }
+/// Writes the latest identity to a directory, if there is one.
+#[derive(Clone)]
+pub(super) struct IdentitySaver {
+    directory: Option<PathBuf>,
+    /// Locked during a write, so that a retry cannot overwrite a newer identity.
+    latest: Arc<Mutex<Option<IssuedSvid>>>,
+    failed: Arc<Notify>,
+}
 
-        write_private_file(&directory, BUNDLES_FILE, &text)?;
-        issued.svid.save_with_notes(
-            &directory,
-            &format!("{BUNDLE_NOTE}{}\n", text.lines().next().unwrap_or_default()),
-        )
-    });
-    match written.await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => warn!(target: LOG_TARGET, %error, "certificate not saved; the next start needs the registry"),
-        Err(error) => warn!(target: LOG_TARGET, %error, "certificate not saved; the next start needs the registry"),
+impl IdentitySaver {
+    pub(super) fn spawn(directory: Option<PathBuf>, tasks: &TaskSupervisor) -> Self {
+        let saver = Self {
+            directory,
+            latest: Arc::default(),
+            failed: Arc::default(),
+        };
+        let retrying = saver.clone();
+        tasks.spawn_until_shutdown("identity-save", ExitPolicy::StopProcess, async move {
+            loop {
+                retrying.failed.notified().await;
+                retry_save("the certificate", || retrying.write()).await;
+            }
+        });
+        saver
     }
+
+    /// Waits only for the first attempt.
+    pub(super) async fn save(&self, issued: IssuedSvid) {
+        *self.latest.lock().await = Some(issued);
+        if self.write().await.is_err() {
+            self.failed.notify_one();
+        }
+    }
+
+    async fn write(&self) -> io::Result<()> {
+        let (directory, latest) = (self.directory.clone(), Arc::clone(&self.latest).lock_owned().await);
+        let write = move || match directory.zip(latest.as_ref()) {
+            Some((directory, issued)) => write_identity(&directory, issued).map_err(io::Error::other),
+            None => Ok(()),
+        };
+        tokio::task::spawn_blocking(write).await?
+    }
+}
+
+fn write_identity(directory: &Path, issued: &IssuedSvid) -> Result<(), SvidError> {
+    let mut text = String::new();
+    for bundle in &issued.bundles {
+        text += &format!("{} {} {}", bundle.trust_domain(), bundle.region(), bundle.sequence());
+        for anchor in bundle.anchors() {
+            text.push(' ');
+            text.push_str(&STANDARD.encode(&anchor));
+        }
+        text.push('\n');
+    }
+
+    write_private_file(directory, BUNDLES_FILE, &text)?;
+    issued.svid.save_with_notes(
+        directory,
+        &format!("{BUNDLE_NOTE}{}\n", text.lines().next().unwrap_or_default()),
+    )
 }
 
 pub(super) struct IssuedSvid {

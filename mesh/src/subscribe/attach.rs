@@ -23,13 +23,16 @@ use crate::{
     identity::LocalIdentity,
     model::EndpointState,
     net::{
-        grpc::is_max_age_status,
+        grpc::{FINDS_QUORUM_HEADER, is_max_age_status},
         nodes::{RegistryConnection, RegistryNodes},
     },
     ops::MetricsRegistry,
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, WallClock},
     subscribe::{
-        TapChannel, TrafficSource, lease_holder::LeaseHolder, traffic_reporter::TrafficReporter, usage::UsageReporter,
+        TapChannel, TrafficSource,
+        lease_holder::{LeaseHolder, build_update_message},
+        traffic_reporter::TrafficReporter,
+        usage::UsageReporter,
     },
 };
 
@@ -258,7 +261,7 @@ impl LeaseTask {
         let mut backoff = ExponentialBackoff::new(self.config.retry.0, self.config.retry.1);
         while !self.changes.borrow().detach {
             let ended = self.run_session().await;
-            if matches!(&ended, Err(AttachError::Status(status)) if status.message().ends_with("is revoked")) {
+            if ended.as_ref().is_err_and(AttachError::is_revoked) {
                 self.identity.set_refused(true);
             }
             if self.attached.swap(false, Ordering::Relaxed) {
@@ -319,12 +322,12 @@ impl LeaseTask {
     }
 
     async fn run_session(&mut self) -> Result<(), AttachError> {
-        let connection = self
-            .config
-            .nodes
-            .connect(&self.identity, self.config.connect_timeout)
-            .await?;
-        let ended = self.hold_lease(&connection).await;
+        let nodes = self.config.nodes.clone();
+        let connection = nodes.connect(&self.identity, self.config.connect_timeout).await?;
+        let ended = tokio::select! {
+            ended = self.hold_lease(&connection) => ended,
+            () = nodes.wait_for_better_node(&connection) => Err(AttachError::CutOff),
+        };
         ended.inspect_err(|error| connection.on_call_failed(error.status()))
     }
 
@@ -335,7 +338,8 @@ impl LeaseTask {
         let call = async {
             let mut client = RegisterClient::new(connection.channel());
             let history = &self.config.nodes.history;
-            let request = history.request_with_receipt(ReceiverStream::new(outgoing)).await;
+            let mut request = history.request_with_receipt(ReceiverStream::new(outgoing)).await;
+            request.metadata_mut().insert(FINDS_QUORUM_HEADER, 1.into());
             let (metadata, mut replies, _) = client.attach(request).await?.into_parts();
             history.check_response(&metadata).await?;
             let first = replies.message().await?.ok_or(AttachError::Closed)?;
@@ -392,7 +396,7 @@ impl LeaseTask {
                         Some(ReplyKind::CommittedRevision(_)) => {
                             uncommitted_states = uncommitted_states.saturating_sub(1);
                         }
-                        _ => {}
+                        None => connection.isolation_reported.notify_one(),
                     }
                     continue;
                 }
@@ -485,16 +489,6 @@ impl LeaseTask {
         // If the node misses the detach, the lease expires.
         let _ = tokio::time::timeout(DETACH_TIMEOUT, goodbye).await;
         Ok(())
-    }
-}
-
-/// Returns the smallest message that brings the registry from the definition `sent` to the new one.
-fn build_update_message(sent: &LeaseHolder, desired: &LeaseHolder) -> Kind {
-    let state = desired.state();
-    if sent.with_state(state) == *desired {
-        Kind::State(pb::StateChange { state: state.into() })
-    } else {
-        desired.clone().into_message()
     }
 }
 

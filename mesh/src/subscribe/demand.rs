@@ -30,7 +30,7 @@ pub struct EndpointLoaderConfig {
     /// How long the first call to a service waits for its endpoints. Default 1 s: enough for a registry leader
     /// election, and shorter than a DNS resolver's retry interval.
     pub wait: Duration,
-    /// A service unused for this long is unloaded. Default 1 h.
+    /// A service unused for this long is unloaded. Default 25 h, so that a daily job does not need the registry.
     pub idle: Duration,
     /// Maximum number of loaded services; the least recently used is evicted. Default 1000.
     pub services_max: usize,
@@ -40,7 +40,7 @@ impl Default for EndpointLoaderConfig {
     fn default() -> Self {
         Self {
             wait: Duration::from_secs(1),
-            idle: Duration::from_secs(3600),
+            idle: Duration::from_secs(25 * 3600),
             services_max: 1000,
         }
     }
@@ -400,14 +400,14 @@ mod tests {
             ["busy.shop", "pay.shop", "pinned.shop"],
             "the bound"
         );
-        tokio::time::advance(Duration::from_secs(3590)).await;
+        tokio::time::advance(Duration::from_secs(25 * 3600 - 10)).await;
         fixture.demand.refresh_usage([parse_service_name("busy.shop")]);
         tokio::time::advance(Duration::from_secs(60)).await;
         fixture.demand.refresh_usage([]);
         assert_eq!(
             fixture.requested_services(),
             ["busy.shop", "pinned.shop"],
-            "idle for an hour"
+            "idle for over a day"
         );
     }
 

@@ -48,3 +48,13 @@ impl LeaseHolder {
         }
     }
 }
+
+/// Returns the smallest message that brings the registry from the definition `sent` to the new one.
+pub(super) fn build_update_message(sent: &LeaseHolder, desired: &LeaseHolder) -> Kind {
+    let state = desired.state();
+    if sent.with_state(state) == *desired {
+        Kind::State(pb::StateChange { state: state.into() })
+    } else {
+        desired.clone().into_message()
+    }
+}

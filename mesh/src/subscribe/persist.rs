@@ -1,6 +1,6 @@
-//! Writes the catalog view to disk at most once per interval, and once more on shutdown.
+//! Writes the catalog view to disk at most once per interval, and once more on shutdown. Retries failed writes.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use proto::registry::v1 as pb;
 use tokio::sync::watch;
@@ -9,7 +9,7 @@ use tracing::warn;
 use super::{WatchInterest, cache};
 use crate::{
     model::{RegionStatus, View},
-    ops::format_error_chain,
+    ops::{format_error_chain, retry_save},
     runtime::{Shutdown, clock},
 };
 
@@ -44,10 +44,8 @@ pub(super) async fn persist_views(
         }
         // The sender is dropped on shutdown, but its last value must still be written.
         if !stopping || saves.has_changed().unwrap_or(true) {
-            let save = saves.borrow_and_update().clone();
-            if let Some(save) = save {
-                write_view(path.clone(), save).await;
-            }
+            let save = || write_view(path.clone(), saves.borrow_and_update().clone(), &stop);
+            retry_save("routing state", save).await;
         }
         if stopping {
             return stop.triggered().await;
@@ -57,14 +55,16 @@ pub(super) async fn persist_views(
     }
 }
 
-async fn write_view(path: PathBuf, save: UnsavedCatalogView) {
-    let now = clock::wall();
+/// Fails only if the write should be repeated. One that starts during shutdown is the last.
+async fn write_view(path: PathBuf, save: Option<UnsavedCatalogView>, stop: &Shutdown) -> io::Result<()> {
+    let Some(save) = save else { return Ok(()) };
+    let (now, is_last) = (clock::wall(), stop.is_triggered());
     let write = move || cache::write_view_file(&path, &save.view, save.interest.as_ref(), now, save.is_partial);
-    match tokio::task::spawn_blocking(write).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => warn!(error = %format_error_chain(&error), "routing state could not be saved"),
-        Err(error) => warn!(%error, "routing state could not be saved"),
+    match tokio::task::spawn_blocking(write).await? {
+        Err(error) if is_last => warn!(error = %format_error_chain(&error), "routing state could not be saved"),
+        written => written.map_err(io::Error::other)?,
     }
+    Ok(())
 }
 
 /// Whether `update` changes anything in `view` that is needed after a restart. The time of a peer's last message is not.

@@ -1,6 +1,9 @@
 //! Publishes catalog views from one writer to any number of readers, which load the newest without a lock.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
@@ -15,6 +18,7 @@ use crate::{
 pub struct ViewReader {
     current: Arc<ArcSwap<View>>,
     cursor: watch::Receiver<Cursor>,
+    is_outdated: Arc<AtomicBool>,
 }
 
 impl ViewReader {
@@ -22,6 +26,16 @@ impl ViewReader {
     #[must_use]
     pub fn load(&self) -> Arc<View> {
         self.current.load_full()
+    }
+
+    /// Records for all readers that other servers have a newer view, to which DNS should send its clients.
+    #[doc(hidden)]
+    pub fn set_outdated(&self, is_outdated: bool) {
+        self.is_outdated.store(is_outdated, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.is_outdated.load(Ordering::Relaxed)
     }
 
     /// Waits for the next publication, after which [`Self::load`] returns that view or a newer one.
@@ -62,6 +76,7 @@ impl ViewPublisher {
         let views = ViewReader {
             current: Arc::clone(&current),
             cursor: cursor.subscribe(),
+            is_outdated: Arc::default(),
         };
         (Self { current, cursor }, views)
     }

@@ -33,6 +33,7 @@ use crate::{
         nodes::{RegistryConnection, RegistryNodes, history},
     },
     ops::{MetricsRegistry, format_error_chain},
+    renew::hold_readiness_while_expired,
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, TaskSupervisor, clock},
 };
 
@@ -93,7 +94,7 @@ pub struct Subscription {
 
 impl Subscription {
     /// Publishes the cached view, if valid, and spawns the task that keeps it current. Blocks while reading the cache.
-    /// Holds `ready` until the first view, cached or received.
+    /// Holds `ready` until the first view, cached or received, and while the certificate is expired.
     #[must_use]
     pub fn spawn(
         mut config: SubscriptionConfig,
@@ -137,6 +138,9 @@ impl Subscription {
             let keep = persist_views(path, config.cache_interval, to_save, tasks.shutdown().clone());
             tasks.spawn("view-cache", ExitPolicy::StopProcess, keep);
         }
+        let saving = config.nodes.clone().retry_failed_saves();
+        tasks.spawn_until_shutdown("node-addresses", ExitPolicy::StopProcess, saving);
+        hold_readiness_while_expired(identity.clone(), ready.clone(), tasks);
         let follower = SubscriptionTask {
             metrics: SubscriptionMetrics::new(metrics),
             config,
@@ -277,9 +281,11 @@ impl SubscriptionTask {
             .connect(&self.identity, self.config.connect_timeout)
             .await
             .map_err(Box::new)?;
+        let nodes = self.config.nodes.clone();
         let Err(error) = tokio::select! {
             ended = self.follow(&connection) => ended,
             () = connection.replaced() => Err(WatchSessionError::Moved),
+            () = nodes.poll_for_better_node(&connection) => Err(WatchSessionError::Moved),
         };
         connection.on_call_failed(match &error {
             WatchSessionError::Status(status) => Some(status),

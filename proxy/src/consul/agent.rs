@@ -67,6 +67,7 @@ pub(super) struct ConsulAgent {
     /// The service ID of each registration that has no response yet. A deregistration cancels it by removing it.
     in_flight: Mutex<Vec<Arc<str>>>,
     has_unsaved_status: AtomicBool,
+    has_failed_save: AtomicBool,
     proxy_ports: Vec<u16>,
     started: Instant,
 }
@@ -87,6 +88,7 @@ impl ConsulAgent {
             pending: Mutex::default(),
             in_flight: Mutex::default(),
             has_unsaved_status: AtomicBool::new(false),
+            has_failed_save: AtomicBool::new(false),
             proxy_ports,
             started: clock::now(),
         })
@@ -126,7 +128,14 @@ impl ConsulAgent {
     }
 
     async fn save(&self) {
-        save_registrations(&self.live.current(), self.snapshot()).await;
+        let saved = save_registrations(&self.live.current(), self.snapshot()).await;
+        // The next tick saves again.
+        self.has_unsaved_status.fetch_or(saved.is_err(), Ordering::Relaxed);
+        if !self.has_failed_save.swap(saved.is_err(), Ordering::Relaxed)
+            && let Err(error) = saved
+        {
+            warn!(%error, "Consul registrations could not be saved in data_dir; retrying");
+        }
     }
 
     /// Makes a change that the registry has no reason to refuse.

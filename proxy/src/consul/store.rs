@@ -32,7 +32,7 @@ pub(super) async fn load_registrations(config: &Config) -> ServiceTable {
     table
 }
 
-pub(super) async fn save_registrations(config: &Config, table: ServiceTable) {
+pub(super) async fn save_registrations(config: &Config, table: ServiceTable) -> std::io::Result<()> {
     let file = config.data_dir.join(FILE_NAME);
     let write = move || {
         // Only the proxy may read the file: the headers of a check can hold a password.
@@ -42,8 +42,5 @@ pub(super) async fn save_registrations(config: &Config, table: ServiceTable) {
             .create(file.with_file_name(""))?;
         write_atomically(&file, &serde_json::to_vec(&table)?)
     };
-    let written = tokio::task::spawn_blocking(write).await;
-    if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
-        warn!(%error, "cannot save {FILE_NAME} in data_dir; a restart will lose registrations");
-    }
+    tokio::task::spawn_blocking(write).await?
 }

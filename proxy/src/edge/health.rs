@@ -81,7 +81,9 @@ impl EdgeHealth {
         );
         let failure = failure.or(state.runtime.usage.maintenance.borrow().then_some("maintenance"));
         // Backends refuse an ingress whose own certificate is expired or revoked.
-        failure.or((!state.runtime.identity.is_usable(now)).then_some("no identity"))
+        (!state.runtime.identity.is_usable(now))
+            .then_some("no identity")
+            .or(failure)
     }
 
     pub(super) fn routes(&self) -> Router {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
 use mesh::{
     model::{FRONTED_ADDRESS_LABEL, NODE_LABEL, NODE_ZONE_LABEL},
-    ops::write_atomically,
+    ops::{retry_save, write_atomically},
     runtime::clock,
 };
 use prost::Message;
@@ -196,11 +196,11 @@ fn accept_version(
 /// Saves the latest state until its sender is dropped.
 async fn save_states(file: PathBuf, mut states: watch::Receiver<pb::PodState>) {
     while states.changed().await.is_ok() {
-        let (path, bytes) = (file.clone(), states.borrow_and_update().encode_to_vec());
-        let written = tokio::task::spawn_blocking(move || write_atomically(&path, &bytes)).await;
-        if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
-            warn!(%error, "cannot save the pod's state to {}", file.display());
-        }
+        let save = || {
+            let (path, bytes) = (file.clone(), states.borrow_and_update().encode_to_vec());
+            async { tokio::task::spawn_blocking(move || write_atomically(&path, &bytes)).await? }
+        };
+        retry_save("the pod's state", save).await;
     }
 }
 

@@ -1,14 +1,14 @@
 //! Renews the application's SVID and publishes it with the current bundles. It is saved, so that it outlasts a restart
 //! while the registry is down.
 
-use std::{path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use mesh::{
     identity::{LocalIdentity, Svid, TrustDomain},
     model::Timestamp,
     net::nodes::RegistryNodes,
-    ops::{MetricsRegistry, format_error_chain},
-    renew::request_application_svid,
+    ops::{MetricsRegistry, format_error_chain, retry_save},
+    renew::{renewal_interval, renewal_time, request_application_svid},
     runtime::{ExponentialBackoff, ReadinessGuard, clock, handover::HANDOVER},
 };
 use tokio::sync::watch;
@@ -38,7 +38,8 @@ impl ApplicationSvidRenewer {
         let saved = run_blocking(move || Svid::load(&directory)).await;
         let saved = saved.inspect_err(|error| warn!(%error, "cannot load the application certificate"));
         let (issued, current) = watch::channel(saved.unwrap_or_default());
-        tokio::join!(self.keep_renewed(issued), self.keep_published(current, unready));
+        let saving = self.keep_saved(current.clone());
+        tokio::join!(self.keep_renewed(issued), saving, self.keep_published(current, unready));
     }
 
     fn verify(&self, svid: Option<Svid>) -> Option<ApplicationCredentials> {
@@ -52,21 +53,28 @@ impl ApplicationSvidRenewer {
     }
 
     async fn keep_renewed(&self, issued: watch::Sender<Option<Svid>>) {
-        let mut due = issued.borrow().as_ref().map_or(Timestamp(0), Svid::renew_at);
+        let mut due = issued.borrow().as_ref().map_or(Timestamp(0), renewal_time);
         loop {
             let current = issued.borrow().clone();
             let is_outdated = current.as_ref().is_some_and(|svid| self.has_outdated_lifetime(svid));
             if clock::wall() >= due || is_outdated || self.verify(current).is_none() {
                 let (svid, now) = (self.obtain().await, clock::wall());
-                // At about half of the remaining time, with jitter.
-                due = now.plus(svid.not_after().since(now).mul_f64(0.4 + fastrand::f64() / 10.0));
-                issued.send_replace(Some(svid.clone()));
-                let directory = self.saved_in.clone();
-                if let Err(error) = run_blocking(move || svid.save(&directory)).await {
-                    warn!(%error, "cannot save the application certificate");
-                }
+                let interval = renewal_interval(svid.not_after().since(now));
+                due = now.plus(interval.mul_f64(0.8 + fastrand::f64() / 5.0));
+                issued.send_replace(Some(svid));
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn keep_saved(&self, mut issued: watch::Receiver<Option<Svid>>) {
+        while issued.changed().await.is_ok() {
+            let save = || {
+                let (svid, directory) = (issued.borrow_and_update().clone(), self.saved_in.clone());
+                let write = move || svid.map_or(Ok(()), |svid| svid.save(&directory));
+                async { run_blocking(write).await.map_err(io::Error::other) }
+            };
+            retry_save("the application certificate", save).await;
         }
     }
 

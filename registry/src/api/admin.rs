@@ -222,7 +222,7 @@ macro_rules! dispatch {
 /// Implements the gRPC service from the rows of the method table that name a function.
 macro_rules! admin_service {
     ($($service:literal {$(
-        $name:literal [$($who:ident)*] $($within:literal)?
+        $name:literal [$($who:ident)*] $($within:literal $(, tenant $open:literal)?)?
         $(fn $method:ident($request:ty) -> $reply:ty $(, tenant $tenant:literal)?)?;
     )*})*) => {
         /// The methods that a tenant's operator may call.

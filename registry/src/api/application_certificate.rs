@@ -50,7 +50,7 @@ impl ApplicationCertificateApi {
         let remaining = remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
         let start = request.extensions().get::<CertificateStart>().map(|start| start.0);
         super::oidc::check_application_certificate(&state, id, start.unwrap_or_default())?;
-        let (csr, lifetime) = (&request.get_ref().csr, self.0.config.certificates.lifetime);
+        let (csr, lifetime) = (&request.get_ref().csr, self.0.certificate_lifetime(id));
         let mut subject = CertificateSubject::new(id, Some(name));
         subject.unit = Some(APPLICATION_UNIT);
         // Where renewal needs a token, the application's access must not outlast its proxy's.

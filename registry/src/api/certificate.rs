@@ -104,7 +104,7 @@ impl CertificateApi {
         let lifetime = if system::parse_system_role(&id).is_some_and(SystemRole::is_operator) {
             operator_lifetime
         } else {
-            context.config.certificates.lifetime
+            context.certificate_lifetime(&id)
         };
         let subject = CertificateSubject::new(&id, name.as_deref());
         let reply = sign_csr(&context.replica.state(), &request.csr, subject, lifetime, now)?;

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use mesh::{
     identity::{SpiffeId, TrustDomain},
     net::{
@@ -21,15 +22,19 @@ use mesh::{
     runtime::clock,
 };
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::Instant,
+};
 use tonic::Status;
 use tracing::info;
 
 use crate::{
     config::LimitConfig,
-    error::RegistryApiError,
+    error::{CALL_RATE, RegistryApiError},
     identity::authz::{self, CallerRole},
     node::metrics::metric_handles,
+    store::raft::QuorumState,
 };
 
 /// Request size limit for unauthenticated callers. Far more than a CSR or a peering request needs.
@@ -48,6 +53,8 @@ const RENEWALS: &[&str] = &[
     "/isthmus.registry.v1.Certificates/Issue",
     "/isthmus.registry.v1.ApplicationCertificates/Issue",
 ];
+
+const WATCH: &str = "/isthmus.registry.v1.Watch/Subscribe";
 
 /// What limits are tracked by: the SPIFFE ID or, without one, the source address.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -99,6 +106,7 @@ pub(crate) struct AdmissionInterceptor {
     connections: SharedCallerLimits,
     /// What is left of `limits.connections`.
     room: Arc<Semaphore>,
+    quorum: watch::Receiver<QuorumState>,
     began: Instant,
     last_logged_ms: AtomicI64,
     metrics: AdmissionMetrics,
@@ -109,6 +117,7 @@ impl AdmissionInterceptor {
         listener: &'static str,
         trust_domain: TrustDomain,
         limits: LimitConfig,
+        quorum: watch::Receiver<QuorumState>,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self {
@@ -117,6 +126,7 @@ impl AdmissionInterceptor {
             calls: SharedCallerLimits::default(),
             connections: SharedCallerLimits::default(),
             room: Arc::new(Semaphore::new(limits.connections)),
+            quorum,
             began: clock::now(),
             last_logged_ms: AtomicI64::default(),
             metrics: AdmissionMetrics::new(metrics, &[("listener", listener)]),
@@ -142,7 +152,7 @@ impl AdmissionInterceptor {
     fn limit_error(&self, who: CallerRole, over: CallerLimitError) -> RegistryApiError {
         let metrics = &self.metrics;
         let (what, counter, wait) = match over {
-            CallerLimitError::Rate { wait } => ("calls per second", &metrics.rate_limited, wait),
+            CallerLimitError::Rate { wait } => (CALL_RATE, &metrics.rate_limited, wait),
             CallerLimitError::Held => ("concurrent calls", &metrics.concurrency_limited, Duration::from_secs(1)),
         };
         counter.increment(1);
@@ -200,6 +210,20 @@ impl CallInterceptor for AdmissionInterceptor {
         RENEWALS
     }
 
+    /// Disconnects daemons when this node becomes cut off. Operators and nodes stay, to diagnose it.
+    fn eviction(&self, caller: &GrpcCaller) -> Option<BoxFuture<'static, ()>> {
+        let who = CallerRole::from_identity(caller.id.as_ref(), &self.trust_domain);
+        if !matches!(who, CallerRole::Workload | CallerRole::Gateway | CallerRole::Controller) {
+            return None;
+        }
+
+        let mut quorum = self.quorum.clone();
+        quorum.mark_unchanged();
+        Some(Box::pin(async move {
+            while quorum.changed().await.is_ok() && *quorum.borrow() != QuorumState::CutOff {}
+        }))
+    }
+
     fn call(&self, caller: &GrpcCaller, method: &str) -> Result<AdmissionPermit, Status> {
         let id = caller.id.as_ref();
         let who = CallerRole::from_identity(id, &self.trust_domain);
@@ -224,6 +248,10 @@ impl CallInterceptor for AdmissionInterceptor {
             }
             Status::from(RegistryApiError::MethodDenied(denied))
         })?;
+        // Other calls either need a quorum, or ask for this node's own state.
+        if *self.quorum.borrow() == QuorumState::CutOff && (method == WATCH || RENEWALS.contains(&method)) {
+            return Err(RegistryApiError::CutOff.into());
+        }
         if who == CallerRole::Newcomer {
             return Ok(pass.with_request_bytes_max(UNAUTHENTICATED_BYTES_MAX));
         }
@@ -242,7 +270,8 @@ mod tests {
         );
         let config = Config::parse(&text).expect("good");
         let own = TrustDomain::parse("eu").expect("valid");
-        AdmissionInterceptor::new("api", own, config.limits, &MetricsRegistry::default())
+        let quorum = watch::channel(QuorumState::Member).1;
+        AdmissionInterceptor::new("api", own, config.limits, quorum, &MetricsRegistry::default())
     }
 
     fn build_test_caller(id: &str) -> GrpcCaller {
@@ -253,7 +282,6 @@ mod tests {
         }
     }
 
-    const WATCH: &str = "/isthmus.registry.v1.Watch/Subscribe";
     const ISSUE: &str = "/isthmus.registry.v1.Certificates/Issue";
 
     #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ use crate::{
         drill,
         monitor::{
             consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::update_gauges, legacy_gaps,
-            oidc_keys::poll_oidc_keys, peer_traffic, pod_watch, saving, workload_entries,
+            oidc_keys::poll_oidc_keys, peer_traffic, pod_watch, quorum, revocation_gaps, saving, workload_entries,
         },
         rollout,
     },
@@ -60,6 +60,14 @@ pub(super) fn spawn_background_tasks(
     let entries = workload_entries::reconcile_workload_entries(node());
     spawn("workload-entries", StopProcess, entries.boxed());
     spawn("pod-watch", Ignore, pod_watch::monitor_pod_watch(node()).boxed());
+    spawn(
+        "quorum",
+        StopProcess,
+        quorum::monitor_quorum(node(), ready.clone()).boxed(),
+    );
+    let monitoring = revocation_gaps::monitor_outdated_verifiers(node());
+    spawn("outdated-verifiers", StopProcess, monitoring.boxed());
+    mesh::renew::hold_readiness_while_expired(context.identity.clone(), ready.clone(), tasks);
     spawn("foreign-bundles", StopProcess, poll_foreign_bundles(node()).boxed());
     spawn("oidc-keys", StopProcess, poll_oidc_keys(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());

@@ -86,7 +86,8 @@ impl BoundListeners {
         let agents = AgentStreams::new(Arc::clone(context), leases.clone());
         let grpc = |name, listener, routes, load: Arc<dyn grpc::ServerLoad>| {
             let limits = context.config.limits;
-            let gate = AdmissionInterceptor::new(name, context.trust_domain.clone(), limits, metrics);
+            let quorum = context.replica.watch_quorum_state();
+            let gate = AdmissionInterceptor::new(name, context.trust_domain.clone(), limits, quorum, metrics);
             let options = GrpcServerOptions {
                 connections_max: limits.connections,
                 newcomers: limits.unauthenticated_limits(),

@@ -26,8 +26,8 @@ pub struct LimitConfig {
     /// `limits.streams_per_connection`: concurrent calls per connection. Default 4,096.
     pub streams_per_connection: u32,
     /// `limits.connection_age`: a gRPC connection accepts no new calls after this long, minus up to 10% jitter. Default
-    /// half of `certificates.lifetime`. Must be less than that lifetime, so that expired certificates do not stay in
-    /// use.
+    /// half of the shortest certificate lifetime. Must be less than that lifetime, so that expired certificates do not
+    /// stay in use.
     pub connection_age: Duration,
     /// `limits.agents`: workload and gateway streams on this node. Default 10,000. Add nodes rather than raising it,
     /// because all agents of a failed node reattach at once.
@@ -106,7 +106,8 @@ impl LimitConfig {
         };
         let age = limits.connection_age;
         if age < Duration::from_secs(1) || age >= lifetime {
-            let problem = format!("{age:?} must be at least 1s and less than certificates.lifetime, {lifetime:?}");
+            let problem =
+                format!("{age:?} must be at least 1s and less than the shortest certificates.lifetime, {lifetime:?}");
             section.add_error("connection_age", problem);
         }
         section.finish_section();

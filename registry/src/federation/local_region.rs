@@ -20,7 +20,7 @@ pub trait LocalRegion: Send + Sync + 'static {
     fn propose(&self, command: CatalogCommand) -> BoxFuture<'_, Result<CommandReply, propose::ProposeError>>;
     /// Returns once this node has applied all that was committed before the call.
     fn catch_up(&self) -> BoxFuture<'_, Result<(), propose::ProposeError>>;
-    /// Whether this node is the Raft leader.
+    /// Whether this node is the Raft leader, and no majority can have replaced it.
     fn is_leader(&self) -> bool;
     /// Whether a member is known not to respond.
     fn has_unreachable_node(&self) -> bool {
@@ -63,7 +63,7 @@ impl LocalRegion for RaftLocalRegion {
     }
 
     fn is_leader(&self) -> bool {
-        self.replica.position().is_leader
+        self.replica.position().is_leader && !self.replica.quorum_state().may_be_elsewhere()
     }
 
     fn has_unreachable_node(&self) -> bool {
@@ -88,6 +88,9 @@ impl LocalRegion for RaftLocalRegion {
     }
 
     fn leader_address(&self) -> Option<String> {
+        if self.replica.quorum_state().may_be_elsewhere() {
+            return None;
+        }
         let leader = self.replica.nodes().into_iter().find(|status| status.leader)?;
         Some(leader.node.federation_address).filter(|address| !address.is_empty())
     }

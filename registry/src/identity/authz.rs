@@ -128,13 +128,14 @@ impl MethodPermission {
 ///
 /// * the method, the roles that may call it, and any further checks that its handler makes;
 /// * for a unary admin method, its `AdminHandler` function, from which `api::admin` generates the service;
-/// * `tenant` and what it covers, if a tenant's operator may call it. `TenantAdmin` must then implement it.
+/// * `tenant` and what it covers, if a tenant's operator may call it. `TenantAdmin` must then implement an admin method.
 macro_rules! with_grpc_methods {
     ($generate:ident) => {
         $generate! {
             "registry.v1.Register" {
                 "Attach" [Workload Gateway]
                     "only its own namespace, service account and workload id; a gateway only itself";
+                "GetQuorum" [Newcomer Workload Gateway Reader Registry] "whether the node has a quorum", tenant "the same";
             }
             "registry.v1.Watch" {
                 "Subscribe" [Workload Gateway Reader]
@@ -277,14 +278,14 @@ pub(crate) use with_grpc_methods;
 
 macro_rules! permissions {
     ($($service:literal {$(
-        $name:literal [$($who:ident)*] $($within:literal)?
+        $name:literal [$($who:ident)*] $($within:literal $(, tenant $open:literal)?)?
         $(fn $method:ident($request:ty) -> $reply:ty $(, tenant $tenant:literal)?)?;
     )*})*) => {
         &[$($(MethodPermission {
             method: concat!("/isthmus.", $service, "/", $name),
             who: &[$(CallerRole::$who),*],
             within: concat!($($within)?),
-            tenant: concat!($($($tenant)?)?),
+            tenant: concat!($($($open)?)? $($($tenant)?)?),
         },)*)*]
     };
 }
@@ -533,7 +534,9 @@ mod tests {
                     matches!(rule.who, [least] | [least, CallerRole::Controller] if least.is_operator());
                 assert!(is_for_operators, "{}", rule.method);
             }
-            let for_registries = rule.method.contains(".raft.") || rule.method.contains(".federation.");
+            let for_registries = [".raft.", ".federation.", "/GetQuorum"]
+                .iter()
+                .any(|it| rule.method.contains(it));
             let names_registries = rule.who.contains(&CallerRole::Registry) || rule.who.contains(&CallerRole::Peer);
             assert_eq!(for_registries, names_registries, "{}", rule.method);
         }

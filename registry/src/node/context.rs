@@ -2,11 +2,12 @@
 
 mod addresses;
 mod drill_traffic;
+mod lifetimes;
 mod peer_queries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
 pub use addresses::Addresses;
@@ -80,6 +81,8 @@ pub(crate) struct NodeContext {
     pub(crate) pod_directory: Option<Arc<dyn PodDirectory>>,
     /// Whether pods must attach elsewhere, because this node's `pod_directory` is stale and another node's is not.
     pub(crate) redirects_pods: tokio::sync::watch::Sender<bool>,
+    /// Whether a proxy or peer of the region is too old to enforce revocations.
+    pub(crate) has_outdated_verifiers: AtomicBool,
     /// The listener addresses, set once they are bound.
     pub(crate) addresses: OnceLock<Addresses>,
     /// Limits concurrent `Diagnose` calls.

@@ -7,6 +7,7 @@ pub(crate) mod legacy_gaps;
 pub(crate) mod oidc_keys;
 pub(crate) mod peer_traffic;
 pub(crate) mod pod_watch;
+pub(crate) mod quorum;
 pub(crate) mod revocation_gaps;
 pub(crate) mod saving;
 pub(crate) mod workload_entries;

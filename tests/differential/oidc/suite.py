@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import jwt
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from differential.checks import (
@@ -185,6 +186,19 @@ def check_limits(site: Site) -> None:
     expect_refusal(lambda: site.cli("eu", "ca", "import", f"--chain={roots}", f"--root={roots}"), "certificates-size")
 
 
+def check_lifetime(site: Site) -> None:
+    """Only expiry ends access under `renewWithToken`, so those certificates stay short by default."""
+    site.start(bind_machines(renewWithToken=True))
+    site.boot("vm", f"--set=spiffe.directory={site.directory}/application")
+
+    def read_hours(directory: str) -> int:
+        leaf = x509.load_pem_x509_certificate((site.directory / directory / "svid.pem").read_bytes())
+        return round((leaf.not_valid_after_utc - leaf.not_valid_before_utc).total_seconds() / 3600)
+
+    directories = ("vm/identity", "application", "eu-gateway/identity")
+    eventually("lifetimes in hours", lambda: [read_hours(it) for it in directories], [1, 1, 25])
+
+
 def check_token_file(site: Site) -> None:
     """A gateway outlasts a missing and an expired token, from an issuer with fixed keys."""
     key, token = ec.generate_private_key(ec.SECP384R1()), site.directory / "token"
@@ -232,6 +246,7 @@ GROUPS: Groups[Site] = {
     "default": {
         "renewal": check_renewal,
         "keys": check_keys,
+        "lifetime": check_lifetime,
         "login": check_login,
         "tenant": check_reused_tenant,
         "limits": check_limits,

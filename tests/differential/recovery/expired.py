@@ -6,7 +6,7 @@ from pathlib import Path
 from differential.checks import expect, expect_refusal
 from differential.envoy.authorizer import encode_field
 from differential.mesh import SETUP_TIMEOUT_SECONDS
-from differential.recovery.fleet import DAY, HOUR, Fleet, data_dir
+from differential.recovery.fleet import DAY, Fleet, data_dir
 from differential.recovery.lockouts import pass_time
 
 
@@ -38,7 +38,7 @@ def check_workload(fleet: Fleet) -> None:
     web, pay = (data_dir(it) / "identity" for it in (fleet.web, fleet.pay))
     expect("a valid certificate opens the service", opens_service(fleet, web), True)
     expect("a valid certificate opens the registry", is_issued(fleet, web, in_tls=web), True)
-    pass_time(fleet, 2 * HOUR)
+    pass_time(fleet, 2 * DAY)
     expect("a renewed certificate opens the service", opens_service(fleet, pay), True)
     expect("an expired certificate opens the service", opens_service(fleet, web), False)
     expect("an expired certificate opens the registry", is_issued(fleet, web, in_tls=web), False)

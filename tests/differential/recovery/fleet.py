@@ -3,6 +3,7 @@
 import itertools
 import time
 import tomllib
+import zlib
 from pathlib import Path
 
 from cryptography import x509
@@ -10,7 +11,7 @@ from cryptography import x509
 from differential.checks import call, eventually
 from differential.consul_api.lab import Application
 from differential.edge.objects import build_object
-from differential.mesh import Daemon, Mesh, Proxy, Service, SetupError, allocate_port, fetch_page
+from differential.mesh import Daemon, Mesh, Process, Proxy, Service, SetupError, allocate_port, fetch_page
 
 HOUR, DAY = 3600, 86400
 
@@ -25,8 +26,19 @@ def data_dir(machine: Daemon) -> Path:
     return machine.config.with_suffix("")
 
 
+def listen_port(node: Daemon, listener: str) -> int:
+    return int(tomllib.loads(node.config.read_text())["listen"][listener].rpartition(":")[2])
+
+
+def group_id(name: str) -> int:
+    """The Unix group of a daemon, by which firewall rules recognize its packets."""
+    return 1000 + zlib.crc32(name.encode()) % 60000
+
+
 class Fleet(Mesh):
     """`web` is in another cluster than `pay`, so its requests cross the gateway. No machine keeps its token."""
+
+    agent_binary: Path | None = None
 
     def __init__(self, isthmus: Path, directory: Path) -> None:
         super().__init__(isthmus, directory)
@@ -69,6 +81,14 @@ class Fleet(Mesh):
         proxy = self.start_proxy("eu", name, "shop", services=services or [], extra_toml=toml)
         proxy.config.with_suffix(".token").unlink()
         return proxy
+
+    def add_peer(self) -> Proxy:
+        """Starts the region `us`, and returns its client of `pay`."""
+        self.start_region("us")
+        self.peer("eu", "us")
+        client = self.start_proxy("us", "web", "shop")
+        eventually("a call from the peer", lambda: call(client, "http://pay.shop/"), (200, "pay"))
+        return client
 
     def turn_off(self, *machines: Daemon) -> None:
         for machine in machines:
@@ -118,8 +138,11 @@ class Fleet(Mesh):
         eventually(f"{when}: the registry answers", lambda: bool(self.cli("eu", "tenants")))
 
     def expect_service(self, when: str) -> None:
-        """The request needs a new route in `web` and a new policy in `pay`, so saved state cannot serve it."""
         self.expect_ready(when, *self.nodes, *self.agents)
+        self.expect_new_rules(when)
+
+    def expect_new_rules(self, when: str) -> None:
+        """The request needs a new route in `web` and a new policy in `pay`, so saved state cannot serve it."""
         path = f"/{next(self._serials)}"
         route = {"rewrite": {"uri": path}, "route": [{"destination": {"host": "pay"}}]}
         allow = {"to": [{"operation": {"paths": [path, "/direct"]}}]}
@@ -150,6 +173,11 @@ class Fleet(Mesh):
         return self._environment | {
             "FAKETIME_TIMESTAMP_FILE": str(clock if clock.exists() else self.set_clock(name, 0))
         }
+
+    def _spawn(self, command: str, config: Path, *options: str) -> Process:
+        binary = self.isthmus if command == "registry" else self.agent_binary or self.isthmus
+        arguments, environment = [command, "--config", config, *options], self._daemon_environment(config.stem)
+        return Process(config.with_suffix(".log"), binary, *arguments, env=environment, group=group_id(config.stem))
 
     def _add_node(self, number: int, toml: str) -> Daemon:
         ports = {listener: allocate_port() for listener in ("api", "raft", "federation", "http", "dns")}

@@ -42,9 +42,9 @@ def revoke_pay(fleet: Fleet, subject: str) -> None:
 def check_too_late(fleet: Fleet) -> None:
     fleet.start()
     fleet.turn_off(*fleet.agents)
-    pass_time(fleet, 29 * DAY)
+    pass_time(fleet, 30 * DAY)
     fleet.turn_on(fleet.web)
-    fleet.expect_ready("after 29 days", fleet.web)
+    fleet.expect_ready("29 days after the expiry", fleet.web)
     pass_time(fleet, 2 * DAY)
     for machine in (fleet.pay, fleet.gateway):
         expect_lockout(fleet, machine, "certificates.rejoin_within")
@@ -54,14 +54,14 @@ def check_too_late(fleet: Fleet) -> None:
 def check_turned_off(fleet: Fleet) -> None:
     fleet.start(registry_toml='certificates.rejoin_within = "0s"')
     fleet.turn_off(*fleet.agents)
-    pass_time(fleet, 2 * HOUR)
+    pass_time(fleet, 2 * DAY)
     expect_lockout(fleet, fleet.pay, "certificates.rejoin_within")
 
 
 def check_revoked(fleet: Fleet, subject: str) -> None:
     fleet.start()
     revoke_pay(fleet, subject)
-    pass_time(fleet, 2 * HOUR)
+    pass_time(fleet, 2 * DAY)
     expect_refused(fleet, fleet.pay)
     expect("findings about a revoked machine", list_findings(fleet, FINDING), [])
     fleet.query("eu", "revoke", *subject.split(), "--undo")
@@ -74,7 +74,7 @@ def check_restored(fleet: Fleet) -> None:
     node, snapshot = fleet.nodes[0], str(fleet.directory / "snapshot")
     fleet.cli("eu", "registry", "snapshot", "save", snapshot)
     revoke_pay(fleet, "workload eu-pay")
-    pass_time(fleet, 2 * HOUR)
+    pass_time(fleet, 2 * DAY)
     fleet.turn_off(node)
     shutil.rmtree(data_dir(node))
     fleet.cli("eu", "registry", "snapshot", "restore", snapshot, "--config", str(node.config))

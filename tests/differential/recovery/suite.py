@@ -2,28 +2,45 @@
 
 import argparse
 from functools import partial
+from pathlib import Path
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.mesh import require_tools, run_program
-from differential.recovery import clocks, disks, expired, files, lockouts, restores
+from differential.recovery import clocks, disks, expired, files, lockouts, outages, partitions, restores
 from differential.recovery.fleet import DAY, HOUR, Fleet, find_libfaketime
 
 AGENT_SAMPLE = [("identity/svid.pem", "truncated"), ("identity/bundles", "missing"), ("view", "empty")]
 NODE_SAMPLE = [("node.json", "empty"), ("raft/log/*.log", "missing")]
+CUTS = [("in", "in", "raft"), ("out", "out", "raft"), ("both", "in out", "raft"), ("all", "in out", "raft api")]
 GROUPS: Groups[Fleet] = {
     "default": {
         "night-restore": restores.check_night,
         "verify": restores.check_verify,
+        "leader-cut-off": partial(partitions.check_cut_off, leads=True, directions="in out"),
+        "night": outages.check_night,
+        "failed-saves": outages.check_full_disk,
         "node-sample": partial(files.check_node, nodes=3, cases=NODE_SAMPLE),
         "missed-rotation": clocks.check_missed_rotation,
         "revoked": partial(lockouts.check_revoked, subject="workload eu-pay"),
         "too-late": lockouts.check_too_late,
-        "jump": partial(clocks.check_all_clocks, nodes=1, jumps=[2 * HOUR, -2 * HOUR]),
+        "jump": partial(clocks.check_all_clocks, nodes=1, jumps=[2 * DAY, -2 * DAY]),
         "holiday": partial(clocks.check_off, nodes=1, periods=[14 * DAY]),
         "agent-sample": partial(files.check_agents, cases=AGENT_SAMPLE),
         "full-disk": partial(disks.check_full_disk, nodes=1, restarts=2),
         "zeroed-log": partial(disks.check_salvage, damage=disks.zero_end, kept=disks.TENANTS[:2]),
         "expired": expired.check_workload,
+    },
+    "partitions": {
+        **{
+            f"{role}-{name}": partial(
+                partitions.check_cut_off, leads=role == "leader", directions=ways, listeners=ports
+            )
+            for role in ("leader", "follower")
+            for name, ways, ports in CUTS
+        },
+        "peer-of-cut-off": partitions.check_peer,
+        "paused": partitions.check_paused,
+        "no-majority": partitions.check_no_majority,
     },
     "files": {
         "node-files": partial(files.check_node, nodes=3),
@@ -80,10 +97,12 @@ GROUPS: Groups[Fleet] = {
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_check_arguments(parser, GROUPS)
+    parser.add_argument("--agents", type=Path, help="another binary for the proxies and gateways")
 
 
 def run(args: argparse.Namespace) -> int:
-    require_tools("curl", "mount", "openssl")
+    require_tools("curl", "mount", "nft", "openssl")
+    Fleet.agent_binary = args.agents
     find_libfaketime()
     # libfaketime names its shared memory by process ID, and leaves it behind when a process is killed.
     run_program("mount", "--types", "tmpfs", "tmpfs", "/dev/shm")

@@ -8,6 +8,7 @@ use mesh::{
     identity::{ExpectedPeer, LocalIdentity, Svid, SystemRole},
     model::Timestamp,
     net::grpc::{self, ClientCredentials, ReachError},
+    renew::ExpiryForecast,
     runtime::clock,
 };
 use proto::admin::v1::{
@@ -41,6 +42,8 @@ pub(super) struct DoctorInputs {
     pub(super) credentials: CredentialStatus,
     /// Every address that was probed, configured ones first.
     pub(super) probes: Vec<NodeProbe>,
+    /// From the nodes or, if none responded, from the credentials directory.
+    pub(super) expiry: Option<ExpiryForecast>,
     /// The assessment of all services, or why it failed. `None` if no responding node has one.
     pub(super) health: Option<Result<ServiceHealthList, String>>,
     /// The last hour's events, oldest first.
@@ -130,6 +133,7 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         now: clock::wall(),
         version: env!("CARGO_PKG_VERSION"),
         credentials,
+        expiry: update_expiry_forecast(&probes, global),
         probes,
         health: None,
         events: Vec::new(),
@@ -142,6 +146,22 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         Box::pin(add_region_reports(&mut inputs, &identity, global.timeout)).await;
     }
     Ok(inputs)
+}
+
+/// Returns the nodes' forecast and saves it, or else returns the saved one.
+fn update_expiry_forecast(probes: &[NodeProbe], global: &GlobalOptions) -> Option<ExpiryForecast> {
+    let mut facts = probes.iter().filter_map(NodeProbe::facts).peekable();
+    if facts.peek().is_none() {
+        return ExpiryForecast::load(&global.credentials);
+    }
+
+    let rows = facts.flat_map(|facts| &facts.certificates);
+    let row = rows
+        .filter(|row| row.r#use == "workload")
+        .min_by_key(|row| row.not_after_ms)?;
+    let forecast = ExpiryForecast::new(Timestamp(row.not_before_ms), Timestamp(row.not_after_ms));
+    let _ = forecast.save(&global.credentials); // the directory may be read-only
+    Some(forecast)
 }
 
 /// Adds the reports that cover the whole region, from the first node that has them. Prefers nodes with a quorum.

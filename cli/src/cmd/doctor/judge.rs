@@ -41,7 +41,9 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
     run("credentials", certificates::check_operator_credentials, "");
     run("registry", nodes::check_reachability, "");
     // If no node responded, the remaining checks have no data.
-    if !diagnosis.reports.is_empty() {
+    if diagnosis.reports.is_empty() {
+        run("certificates", certificates::check_time_left, "");
+    } else {
         run("quorum", nodes::check_quorum, "");
         run("clocks", clocks::check_clocks, "agree within 30 s");
         let passed = "none expires soon";

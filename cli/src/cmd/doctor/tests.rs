@@ -99,6 +99,7 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
             not_after: Timestamp(NOW + HOUR),
         },
         probes,
+        expiry: None,
         health: None,
         status_warnings: Vec::new(),
         events: Vec::new(),

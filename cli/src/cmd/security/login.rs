@@ -6,7 +6,7 @@ use mesh::{
     identity::{BootstrapTrust, ExpectedPeer, KeyRequest, SystemRole, TrustDomain, write_private_file},
     input::read_credential,
     model::{RegionId, Timestamp},
-    net::grpc::{ChannelTimeouts, ClientCredentials, connect_any_node},
+    net::grpc::{ChannelTimeouts, ClientCredentials, connect_any_node, prefer_quorum},
     runtime::clock,
 };
 use proto::registry::v1::{LoginOptionsRequest, LoginRequest, certificates_client::CertificatesClient};
@@ -38,10 +38,11 @@ pub(crate) async fn run(context: &CommandContext, args: LoginArgs) -> CliResult 
     let connect = || async {
         let expect = ExpectedPeer::System(SystemRole::Registry, domain.clone());
         let (connect, call) = (context.global.timeout, Some(context.global.timeout));
-        let channel = connect_any_node(&addresses, &credentials, &expect, ChannelTimeouts { connect, call }).await;
-        channel
-            .map(CertificatesClient::new)
-            .map_err(|error| CliError::unreachable(mesh::ops::format_error_chain(&error)))
+        let timeouts = ChannelTimeouts { connect, call };
+        let channel = connect_any_node(&addresses, &credentials, &expect, timeouts).await;
+        let channel = channel.map_err(|error| CliError::unreachable(mesh::ops::format_error_chain(&error)))?;
+        let channel = prefer_quorum(channel, &addresses, &credentials, &expect, timeouts).await;
+        CliResult::Ok(CertificatesClient::new(channel))
     };
     let issuer = args.issuer.unwrap_or_default();
     let options = connect()

@@ -107,6 +107,12 @@ impl DnsServerState {
             DnsAction::Send(_, DnsOutcome::Refused) if self.is_captured() && self.may_forward(request) => {
                 return DnsAction::Forward;
             }
+            // Resolvers then ask their next server.
+            DnsAction::Send(..) if self.views.is_outdated() => {
+                self.metrics.count(DnsOutcome::ServFail);
+                let failure = answer::build_error_response(request, ResponseCode::ServFail, false);
+                return failure.map_or(DnsAction::Drop, |bytes| DnsAction::Send(bytes, DnsOutcome::ServFail));
+            }
             DnsAction::Send(_, outcome) => self.metrics.count(outcome),
             DnsAction::Forward if !self.forwarder_for(request).is_enabled() => {
                 self.metrics.count(DnsOutcome::Refused);

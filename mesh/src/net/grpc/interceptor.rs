@@ -3,9 +3,10 @@
 
 use std::{any::Any, fmt, sync::Arc};
 
+use futures_util::future::BoxFuture;
 use tonic::Status;
 
-use super::GrpcCaller;
+use super::{GrpcCaller, RefusalReason};
 use crate::identity::RevocationId;
 
 /// Admits or rejects connections and calls. Runs on every call, so it must be fast and must not block.
@@ -26,6 +27,11 @@ pub trait CallInterceptor: Send + Sync + 'static {
     /// beyond its limit, and [`Self::connection`] must enforce that limit for the clients that may not use the room.
     fn reserved_methods(&self) -> &'static [&'static str] {
         &[]
+    }
+
+    /// Returns a future that closes the caller's connection when it completes.
+    fn eviction(&self, _caller: &GrpcCaller) -> Option<BoxFuture<'static, ()>> {
+        None
     }
 }
 
@@ -83,7 +89,8 @@ impl CallInterceptor for RevokedCallerInterceptor {
     }
 
     fn call(&self, _: &GrpcCaller, _: &str) -> Result<AdmissionPermit, Status> {
-        Err(Status::unauthenticated(format!("{} is revoked", self.0.subject())))
+        let status = Status::unauthenticated(format!("{} is revoked", self.0.subject()));
+        Err(RefusalReason::Revoked.add_to(status))
     }
 }
 

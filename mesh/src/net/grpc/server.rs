@@ -275,6 +275,7 @@ impl GrpcServerState {
         let mut guest = is_guest.then(|| self.guests.register(peer.ip()).0);
         tokio::select! {
             Some(()) = OptionFuture::from(guest.as_mut().map(|guest| guest.evicted())) => {}
+            Some(()) = OptionFuture::from(dispatcher.gate.eviction(&caller)) => {}
             () = dispatcher.serve(connection, caller, age, &self.stop) => {}
             () = self.abort.triggered() => {}
             () = slot.evicted() => {}

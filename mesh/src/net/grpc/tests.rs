@@ -309,6 +309,8 @@ async fn revoked_client_loses_open_calls_and_is_told_why() {
 
     let channel = server.dial(client.clone()).await.unwrap();
     let refusal = call_echo_service(&channel, "").await.unwrap_err();
+    assert_eq!(refusal.metadata().get("isthmus-reason").unwrap(), "revoked");
+    // Released proxies match this text.
     assert!(refusal.message().ends_with("is revoked"), "{refusal}");
 
     server.identity.replace_revocations(Default::default());

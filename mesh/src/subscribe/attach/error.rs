@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use crate::net::grpc::GrpcDialError;
+use crate::net::grpc::{GrpcDialError, RefusalReason, is_retryable_status};
 
 #[derive(Debug, Error)]
 pub(super) enum AttachError {
@@ -14,6 +14,8 @@ pub(super) enum AttachError {
     Closed,
     #[error("registry did not respond in time")]
     TimedOut,
+    #[error("registry node has no quorum; moving to one that has")]
+    CutOff,
 }
 
 impl AttachError {
@@ -24,11 +26,15 @@ impl AttachError {
         }
     }
 
+    pub(super) fn is_revoked(&self) -> bool {
+        self.status().map(RefusalReason::of) == Some(RefusalReason::Revoked)
+    }
+
     /// Returns the reason if the registry rejected the definition itself. Other errors may be transient.
     pub(super) fn rejection_reason(&self) -> Option<&str> {
         use tonic::Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted};
         // A busy node has not looked at the definition.
-        let status = self.status().filter(|status| !status.message().contains("try again"))?;
+        let status = self.status().filter(|status| !is_retryable_status(status))?;
         match status.code() {
             InvalidArgument | FailedPrecondition | PermissionDenied | AlreadyExists | ResourceExhausted => {
                 Some(status.message())

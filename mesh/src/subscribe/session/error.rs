@@ -18,7 +18,7 @@ pub(super) enum WatchSessionError {
     Status(Box<tonic::Status>),
     #[error("registry closed the stream")]
     Closed,
-    #[error("the lease moved to another connection")]
+    #[error("the daemon moved to another connection")]
     Moved,
     #[error("registry sent a message that this version cannot read")]
     Wire(#[from] WireError),

@@ -119,6 +119,8 @@ impl AdminHandler {
         for validity in anchors.filter_map(|der| parse_validity_period(&der)) {
             all.push(row("anchor", &domain, validity.not_before, validity.not_after));
         }
+        let forecast = self.context.forecast_expiry();
+        all.push(row("workload", &domain, forecast.seen_at, forecast.expires_at));
         all
     }
 

@@ -5,6 +5,7 @@ mod detach;
 mod evidence;
 mod failover;
 mod load;
+mod quorum;
 
 use std::{
     collections::BTreeSet,
@@ -42,7 +43,7 @@ use crate::{
         admit::{self, RegistrationValidator},
         duplicate_id::DuplicateAgentId,
     },
-    error::RegistryApiError,
+    error::{ATTACH_RATE, RegistryApiError},
     measurements::observe::traffic::taps,
     node::context::{ApiResult, NodeContext},
     store::catalog::{CatalogCommand, CommandReply, LeaseHolderId, WorkloadLease},
@@ -99,6 +100,7 @@ impl AgentStreams {
         caller: Option<GrpcCaller>,
         expiry: Option<Timestamp>,
         connection: ConnectionRetirement,
+        finds_quorum: bool,
         inbound: Streaming<pb::AgentMessage>,
     ) -> ApiResult<mpsc::Receiver<QueuedReply>> {
         let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
@@ -117,6 +119,7 @@ impl AgentStreams {
             name,
             expiry,
             connection,
+            finds_quorum,
             out,
             lease: None,
             committed_at: Revision(0),
@@ -140,7 +143,7 @@ impl AgentStreams {
             charged.map_err(|wait| {
                 self.context.metrics.attaches_refused.increment(1);
                 RegistryApiError::Limited {
-                    what: "attachments per second",
+                    what: ATTACH_RATE,
                     bound: per_caller,
                     setting: "limits.attaches_per_caller",
                     wait: wait.max(RETRY_AFTER_MIN),
@@ -151,7 +154,7 @@ impl AgentStreams {
         rate.admit(since_start).map_err(|wait| {
             self.context.metrics.attaches_refused.increment(1);
             RegistryApiError::Busy {
-                what: "attachments per second",
+                what: ATTACH_RATE,
                 bound: self.context.config.limits.attaches_per_second as usize,
                 wait: wait.max(RETRY_AFTER_MIN),
             }
@@ -201,6 +204,7 @@ struct AgentSession {
     expiry: Option<Timestamp>,
     out: mpsc::Sender<QueuedReply>,
     connection: ConnectionRetirement,
+    finds_quorum: bool,
     /// The stream's lease, once attached.
     lease: Option<LeaseEpoch>,
     /// Revision of the stream's last commit.
@@ -223,7 +227,7 @@ impl AgentSession {
         match self.receive_loop(inbound).await {
             Ok(()) => debug!(lease = ?self.lease, "agent's stream ended"),
             Err(error) => {
-                if matches!(error, RegistryApiError::Propose(_)) {
+                if matches!(error, RegistryApiError::Propose(_) | RegistryApiError::CutOff) {
                     // Loss of quorum is logged once per node, not for each agent every few seconds.
                     debug!(lease = ?self.lease, caller = ?self.caller, %error, "connection to a proxy or gateway closed");
                 } else {
@@ -277,6 +281,7 @@ impl AgentSession {
                 agents.context.traffic.taps.record_tapped_requests(proxy, seen);
                 continue;
             }
+            self.check_isolation()?;
             let last = matches!(message.kind, Some(agent_message::Kind::Detach(_)));
             let reply = Box::pin(self.handle_message(message)).await?;
             if !self.send_reply(reply).await || last {

@@ -18,7 +18,7 @@ use crate::{
     node::{context::ApiResult, environment::delayed_interval, metrics::RegistryMetrics},
     store::{
         catalog::{CatalogCommand, CatalogState, LeaseHolderId},
-        raft::{NodeStatus, RaftReplica, propose},
+        raft::{NodeStatus, QuorumState, RaftReplica, propose},
     },
 };
 
@@ -67,6 +67,12 @@ pub async fn run_lease_expiry(deps: LeaseExpiryDeps, metrics: RegistryMetrics) {
         if now - std::mem::replace(&mut last_tick, now) > (ttl / 3).max(STALL_MIN) {
             // This node stalled, and may not have read the heartbeats that were sent.
             task.deps.leases.mark_overloaded(now.into_std());
+        }
+        if task.deps.replica.quorum_state() != QuorumState::Member {
+            // Agents cannot attach here, so their time starts when this node has a quorum again.
+            task.deps.leases.forget_all();
+            task.orphans = OrphanedLeases::default();
+            continue;
         }
         let mut due = task.deps.leases.lock().take_expired(ttl, now.into_std());
         if now.saturating_duration_since(last_scan) >= SCAN_INTERVAL {

@@ -48,6 +48,11 @@ impl LocalLeases {
         self.lock().overloaded_at = Some(now);
     }
 
+    /// Makes each lease an orphan until its next heartbeat.
+    pub(super) fn forget_all(&self) {
+        self.lock().leases.clear();
+    }
+
     /// Stops tracking a lease that ended or moved, unless a newer epoch is tracked.
     pub fn forget(&self, term: &LeaseEpoch) {
         self.lock().forget(term);

@@ -27,7 +27,7 @@ pub(super) fn admit_unnamed_workload(
     let adopted = build_adopted_lease(
         state,
         lease,
-        context.config.certificates.lifetime,
+        context.config.certificates.short_lifetime(),
         expiry,
         context.now(),
     );

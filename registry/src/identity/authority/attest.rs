@@ -11,7 +11,7 @@ use crate::store::catalog::TokenGrant;
 #[doc(hidden)]
 pub use crate::compat::authority_attest::*;
 
-/// Lifetime of workload, gateway and node certificates. They are renewed halfway through.
+/// Default lifetime of certificates whose access only their expiry ends.
 pub const TTL: Duration = Duration::from_secs(3600);
 /// Maximum lifetime of any certificate. Used for operators, whose certificates are not renewed automatically.
 pub const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use mesh::{
     identity::{LocalIdentity, Svid, TrustDomain, system},
     model::{RegionId, Timestamp},
+    renew::{ExpiryForecast, renewal_time},
     runtime::clock,
 };
 use tracing::{info, warn};
@@ -45,24 +46,28 @@ pub(crate) fn renew_node_svid(config: &Config, identity: &LocalIdentity, state: 
     }
 }
 
+/// How far the forecast among the operator's credentials may lag.
+const FORECAST_LAG_MAX_MS: u64 = 300_000;
+
 /// Issues a new certificate for this node if renewal is due. `None` if it is not, or there is no CA yet.
 fn renew_svid_if_due(
     config: &Config,
     identity: &LocalIdentity,
     state: &CatalogState,
 ) -> Result<Option<Svid>, RegistryNodeError> {
-    let now = clock::wall();
+    let (now, svid) = (clock::wall(), identity.svid());
     let known = state.authority().zip(state.own_bundle());
-    let Some((record, bundle)) = known.filter(|(record, _)| is_renewal_due(&identity.svid(), record, now)) else {
+    let Some((record, bundle)) = known.filter(|(record, _)| is_renewal_due(&svid, renewal_time(&svid), record, now))
+    else {
         return Ok(None);
     };
     let authority = IssuingCa::from_record(record, &config.trust_domain)?.anchored_in(bundle);
     Ok(Some(issue_node_svid(&authority, config.certificates.lifetime, now)?))
 }
 
-/// Renewal is due halfway through the lifetime, or once the issuing certificate has changed, because the old one may be
+/// Renewal is due at `due`, or once the issuing certificate has changed, because the old one may be
 /// withdrawn.
-fn is_renewal_due(svid: &Svid, record: &AuthorityRecord, now: Timestamp) -> bool {
+fn is_renewal_due(svid: &Svid, due: Timestamp, record: &AuthorityRecord, now: Timestamp) -> bool {
     // A certificate issued directly by an operator-supplied root has no issuer in its chain.
     let has_old_issuer = record.chain.first().is_some_and(|current| match svid.chain().get(1) {
         Some(issuer) => issuer.as_ref() != current.as_slice(),
@@ -70,7 +75,7 @@ fn is_renewal_due(svid: &Svid, record: &AuthorityRecord, now: Timestamp) -> bool
     });
     // A clock that is behind the issuing certificate would replace a good certificate by an invalid one.
     let can_issue = chain_validity(record).is_none_or(|it| it.not_before <= now);
-    can_issue && (svid.renew_at() <= now || svid.is_from_future(now) || has_old_issuer)
+    can_issue && (due <= now || svid.is_from_future(now) || has_old_issuer)
 }
 
 /// The task that renews the node's and the operator's certificates.
@@ -93,7 +98,7 @@ impl CertificateRenewalTask {
         }
     }
 
-    /// Blocks briefly: two signatures and two small files, once per half lifetime.
+    /// Blocks briefly: two signatures and two small files, once per renewal.
     fn renew(&self, state: &CatalogState) {
         renew_node_svid(&self.context.config, &self.context.identity, state);
         let ends = self.context.identity.svid().not_after();
@@ -117,7 +122,7 @@ impl CertificateRenewalTask {
         if let Some(record) = state.authority().filter(|_| is_ending)
             && saved
                 .as_ref()
-                .is_none_or(|it| is_renewal_due(it, record, now) || now.since(it.not_before()) > attest::TTL)
+                .is_none_or(|it| is_renewal_due(it, it.not_before().plus(attest::TTL), record, now))
         {
             let svid = issue_node_svid(&IssuingCa::from_record(record, domain)?, attest::TTL_MAX, now)?;
             saved.insert(svid).save(&directory)?;
@@ -156,7 +161,16 @@ impl CertificateRenewalTask {
         if self.disk.read_operator_chain() != Some(svid.chain_pem()) {
             svid.save(&self.disk.operator_dir())?;
         }
-        if !is_renewal_due(&svid, record, now) && state.find_revocation(svid.id(), svid.name()).is_none() {
+        let (forecast, saved) = (
+            self.context.forecast_expiry(),
+            ExpiryForecast::load(&self.disk.operator_dir()),
+        );
+        if saved.is_none_or(|saved| saved.seen_at.0.abs_diff(now.0) > FORECAST_LAG_MAX_MS) {
+            forecast.save(&self.disk.operator_dir())?;
+        }
+        if !is_renewal_due(&svid, svid.renew_at(), record, now)
+            && state.find_revocation(svid.id(), svid.name()).is_none()
+        {
             return Ok(());
         }
         let authority = IssuingCa::from_record(record, &self.context.trust_domain)?.anchored_in(bundle);
@@ -190,6 +204,6 @@ mod tests {
         let svid = create_placeholder_identity(&region, &domain).unwrap().svid();
         assert!(svid.not_after() > now.plus(Duration::from_secs(3600)));
         let (authority, _) = IssuingCa::create(&region, &domain, now).unwrap();
-        assert!(is_renewal_due(&svid, &authority.to_record(), now));
+        assert!(is_renewal_due(&svid, svid.renew_at(), &authority.to_record(), now));
     }
 }

@@ -1,9 +1,26 @@
 //! Finds the proxies and peers where revocations are not known to be in effect.
 
-use mesh::model::{RegionId, Revision};
-use proto::admin::v1::RevocationGap;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use crate::{federation::PeerStatus, node::context::NodeContext, store::catalog::CatalogState};
+use mesh::{
+    model::{RegionId, Revision},
+    runtime::clock,
+};
+use proto::admin::v1::{RevocationGap, RevocationGapsRequest, admin_client::AdminClient};
+
+use crate::{
+    federation::PeerStatus,
+    node::{cluster_rpc::NodeClients, context::NodeContext},
+    store::catalog::CatalogState,
+};
+
+const OUTDATED: &str = "outdated";
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// An outdated proxy or peer that is gone for less than this may only be reconnecting.
+const OUTDATED_RETENTION: Duration = Duration::from_secs(600);
 
 /// Why a revocation may not be in effect.
 pub(crate) enum GapCause {
@@ -22,7 +39,7 @@ impl GapCause {
                 "isthmus revoke list",
             ),
             Self::Outdated => (
-                "outdated",
+                OUTDATED,
                 "runs an older release, and accepts revoked certificates",
                 "upgrade it",
             ),
@@ -39,6 +56,28 @@ impl GapCause {
             what: what.to_owned(),
             next: next.to_owned(),
         }
+    }
+}
+
+/// Keeps `has_outdated_verifiers` up to date until dropped.
+pub(crate) async fn monitor_outdated_verifiers(context: Arc<NodeContext>) {
+    // Any revision makes a node report them, also before the first revocation.
+    let request = RevocationGapsRequest { revision: 1 };
+    let (mut nodes, mut until) = (NodeClients::default(), clock::now());
+    loop {
+        nodes.retry_unresponsive_nodes();
+        let call = |mut admin: AdminClient<_>| async move { admin.get_revocation_gaps(request).await };
+        let others = nodes.query_all(&context, call).await;
+        let mut gaps = list_gaps(&context, Revision(request.revision));
+        gaps.extend(others.into_iter().flat_map(|list| list.gaps));
+
+        if gaps.into_iter().any(|gap| gap.cause == OUTDATED) {
+            until = clock::now() + OUTDATED_RETENTION;
+        }
+        context
+            .has_outdated_verifiers
+            .store(clock::now() < until, Ordering::Relaxed);
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 

@@ -50,7 +50,7 @@ impl CatalogState {
         ended_at >= Some(not_before.plus(BACKDATING_MIN)) && !self.has_token_binding(account)
     }
 
-    fn has_token_binding(&self, account: &WorkloadAccount) -> bool {
+    pub(crate) fn has_token_binding(&self, account: &WorkloadAccount) -> bool {
         self.oidc_bindings
             .values()
             .any(|it| token_only_account(it).as_ref() == Some(account))

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    NodeAddresses, RaftConfig, ReplicaPosition,
+    NodeAddresses, QuorumState, RaftConfig, ReplicaPosition,
     applied::AppliedStateReader,
     clock_guard::ClockGuard,
     disk::ReplicaDisk,
@@ -63,6 +63,11 @@ pub(crate) struct ReplicaCore {
     pub(crate) leaving: AtomicBool,
     /// When this node last saw the leader change.
     pub(crate) leader_since: Mutex<Instant>,
+    /// When the last append of a current leader arrived.
+    pub(crate) leader_heard_at: Mutex<Option<Instant>>,
+    /// The term whose leader a majority cannot reach.
+    pub(crate) refused_term: Mutex<Option<u64>>,
+    pub(crate) quorum: watch::Sender<QuorumState>,
     pub(crate) quotas: QuotaCoordinator,
     /// Outlier ejections reported by this node's proxies.
     pub(crate) ejected: EjectionTable,

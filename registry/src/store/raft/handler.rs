@@ -109,7 +109,7 @@ impl ReplicaCore {
             let text = "this node's log may be incomplete; it votes only for the longest log of all members";
             return Err(Status::failed_precondition(text));
         }
-        Ok(self.raft.vote(request).await)
+        self.handle_vote(request).await
     }
 
     /// Records contact from the leader, unless it is known to be deposed.
@@ -147,6 +147,7 @@ impl ReplicaCore {
     async fn handle_append(&self, append: AppendRequest) -> Result<impl Serialize, Status> {
         self.admit_leader_request(append.vote)?;
         self.check_space_for(&append.entries)?;
+        self.admit_leader(&append.vote)?;
         let committed = Revision(log_index(append.leader_commit));
         let done = self.raft.append_entries(append).await;
         if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) = &done {

@@ -107,8 +107,6 @@ impl ReplicaMonitor {
             );
         }
         self.core.contacted_by_leader.store(false, Ordering::Relaxed);
-        // Disable elections: a higher term would depose the leader that re-adds this node.
-        self.core.raft.runtime_config().elect(false);
         self.removed_at = Some(clock::now());
         true
     }
@@ -120,7 +118,6 @@ impl ReplicaMonitor {
         // Only contact from a leader proves membership; other nodes may have a stale view.
         if self.core.contacted_by_leader.load(Ordering::Relaxed) && self.is_member() {
             info!(node, "this node was added again; continuing");
-            self.core.raft.runtime_config().elect(true);
             self.core.peers.removed.send_replace(false);
             self.removed_at = None;
             return true;

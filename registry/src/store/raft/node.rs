@@ -45,3 +45,23 @@ pub struct ReplicaPosition {
     pub leader: Option<NodeId>,
     pub term: u64,
 }
+
+/// What a node knows about the majority of its region.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum QuorumState {
+    /// This node belongs to it, or did a moment ago.
+    #[default]
+    Member,
+    /// There is none.
+    NoQuorum,
+    /// The nodes that do not respond could form one.
+    Isolated,
+    /// It works without this node.
+    CutOff,
+}
+
+impl QuorumState {
+    pub(crate) const fn may_be_elsewhere(self) -> bool {
+        matches!(self, Self::Isolated | Self::CutOff)
+    }
+}

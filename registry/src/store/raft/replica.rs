@@ -33,6 +33,7 @@ use super::{
     network::RaftClientFactory,
     open::{ReplicaCheck, open_storage},
     peers::RaftPeers,
+    pre_vote::gate_elections,
     propose::{
         CommittedProposal, PROPOSAL_TIMEOUT, PendingProposal, ProposalFailure, ProposeError, QUEUE_MAX, RequestOrigin,
     },
@@ -140,6 +141,9 @@ impl RaftReplica {
             change: tokio::sync::Mutex::default(),
             leaving: AtomicBool::default(),
             leader_since: Mutex::new(clock::now()),
+            leader_heard_at: Mutex::default(),
+            refused_term: Mutex::default(),
+            quorum: watch::Sender::default(),
             quotas: QuotaCoordinator::new(metrics),
             ejected: EjectionTable::default(),
             diverted: DiversionTable::default(),
@@ -154,6 +158,11 @@ impl RaftReplica {
         let stop = || tasks.shutdown().clone();
         let batcher = ProposalBatcher::new(Arc::clone(&core), proposal_queue, metrics);
         tasks.spawn_until_shutdown("raft-propose", ExitPolicy::StopProcess, batcher.run());
+        tasks.spawn_until_shutdown(
+            "raft-pre-vote",
+            ExitPolicy::StopProcess,
+            gate_elections(Arc::clone(&core)),
+        );
         let checker = ReadIndexWorker::new(Arc::clone(&core), read_queue, metrics);
         tasks.spawn_until_shutdown("raft-read", ExitPolicy::StopProcess, checker.run());
         tasks.spawn(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{
-    NodeAddresses, NodeStatus, RaftReplica,
+    NodeAddresses, NodeStatus, QuorumState, RaftReplica,
     core::LeaderState,
     wire::{NodeRequestRef, NodeResponse},
 };
@@ -36,6 +36,25 @@ impl RaftReplica {
     /// The current leader, as far as this node knows.
     pub(crate) fn leader_state(&self) -> LeaderState {
         self.core.leader_state()
+    }
+
+    /// Whether this node leads a responding majority, or exchanges messages with its leader.
+    pub(crate) fn has_working_leader(&self) -> bool {
+        self.core.has_working_leader()
+    }
+
+    pub(crate) fn quorum_state(&self) -> QuorumState {
+        *self.core.quorum.borrow()
+    }
+
+    pub(crate) fn watch_quorum_state(&self) -> tokio::sync::watch::Receiver<QuorumState> {
+        self.core.quorum.subscribe()
+    }
+
+    /// Also wakes the watchers of the leader, since Raft does not make a leader without a quorum step down.
+    pub(crate) fn set_quorum_state(&self, state: QuorumState) {
+        self.core.quorum.send_replace(state);
+        self.core.leader.send_modify(|_| ());
     }
 
     /// All members except this node.

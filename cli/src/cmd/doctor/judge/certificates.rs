@@ -2,8 +2,11 @@
 
 use proto::admin::v1::Certificate;
 
-use super::{DiagnosisContext, DoctorCheckFindings, clocks, format_duration_ms, format_node_ids};
-use crate::cmd::doctor::{FindingSeverity, gather::CredentialStatus};
+use super::{DiagnosisContext, DoctorCheckFindings, clocks, format_duration_ms, format_node_ids, is_port_closed};
+use crate::cmd::doctor::{
+    FindingSeverity,
+    gather::{CredentialStatus, NodeProbeOutcome},
+};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 /// Warn when a signing certificate expires within this time.
@@ -46,6 +49,7 @@ pub(super) fn check_operator_credentials(case: &DiagnosisContext<'_>, findings: 
 pub(super) fn check_region_certificates(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     case.add_node_findings("machine-locked-out", findings);
     case.add_node_findings("oidc-issuer", findings);
+    case.add_node_findings("certificates-shortened", findings);
     for report in &case.reports {
         for certificate in report.facts.certificates.iter().filter(|one| one.r#use == "node") {
             let (left, whole) = measure_certificate_lifetime(case, certificate);
@@ -63,6 +67,37 @@ pub(super) fn check_region_certificates(case: &DiagnosisContext<'_>, findings: &
     check_signing_certificates(case, findings);
     check_external_ca(case, findings);
     check_presented_certificates(case, findings);
+
+    if let Some(forecast) = case.inputs.expiry.filter(|_| findings.is_empty()) {
+        let time = format_duration_ms(forecast.expires_at.0 - forecast.seen_at.0);
+        findings.add_ok(&format!(
+            "none expires soon; without the registry, workloads have {time} left"
+        ));
+    }
+}
+
+/// Reports how long traffic continues while no node is reachable. The registry may have run since it was last seen.
+pub(super) fn check_time_left(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    let mut outcomes = case.inputs.probes.iter().map(|probe| &probe.outcome);
+    let is_down =
+        outcomes.all(|it| matches!(it, NodeProbeOutcome::Unreached(error) if is_port_closed(error.reason_code())));
+    let Some(forecast) = case.inputs.expiry.filter(|_| is_down) else {
+        return;
+    };
+
+    let (now, seen_at, expires_at) = (case.inputs.now.0, forecast.seen_at.0, forecast.expires_at.0);
+    let left = match expires_at > now {
+        true => format!("have at least {} left", format_duration_ms(expires_at - now)),
+        false => "may have expired".to_owned(),
+    };
+    let (whole, ago) = (
+        format_duration_ms(expires_at - seen_at),
+        format_duration_ms(now - seen_at),
+    );
+    let text =
+        format!("workload certificates {left}: they outlast the registry by {whole}, and it was last seen {ago} ago");
+    let next = "start or restore the registry; each proxy reports its own time as isthmus_certificate_seconds_left";
+    findings.add_warning("certificates-running-out", &text, next);
 }
 
 fn measure_certificate_lifetime(case: &DiagnosisContext<'_>, certificate: &Certificate) -> (i64, i64) {

@@ -24,6 +24,14 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
         });
     }
     findings.extend(super::addresses::list_lost_addresses(state, &config.region));
+    if context.usual_certificate_lifetime() < config.certificates.lifetime {
+        findings.push(NodeFinding {
+            name: "certificates-shortened".to_owned(),
+            is_fault: false,
+            seen: "certificates last only 1 h, because a proxy or peer is too old to enforce revocations".to_owned(),
+            next: "upgrade it, or set certificates.lifetime = \"24h\" to outlast a registry outage anyway".to_owned(),
+        });
+    }
     // A region without any gateway has a finding of its own.
     if state.peers().next().is_some() && state.gateways().any(|it| it.region == config.region) {
         let counts = state
