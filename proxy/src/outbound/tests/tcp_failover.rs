@@ -155,6 +155,38 @@ async fn dead_application_is_ejected_and_early_data_is_replayed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn dead_gateway_behind_a_load_balancer_costs_no_connection() {
+    for is_silent in [false, true] {
+        let mut world = ProxyTestMesh::new();
+        let echo = world.start_uppercase_echo().await;
+        let db = world.start_workload("ep-us", "db.shop", "us", echo);
+        let alive = world.start_gateway(vec![db.endpoint.clone()]).await.address;
+        let balancer =
+            world.start_custom_application(move |mut stream: TcpStream, count: std::sync::Arc<AtomicU64>| {
+                let is_alive = count.fetch_add(1, Ordering::Relaxed) % 2 == 1;
+                async move {
+                    if is_alive {
+                        let mut gateway = TcpStream::connect(alive).await.unwrap();
+                        drop(tokio::io::copy_bidirectional(&mut stream, &mut gateway).await);
+                    } else if is_silent {
+                        drop(stream.read_to_end(&mut Vec::new()).await);
+                    }
+                }
+            });
+        let balancer = balancer.await;
+        world.add_gateway("gw-us", "us", balancer.address);
+
+        let (_client, listener) = start_db_client(&mut world);
+        for _ in 0..3 {
+            let stream = TcpStream::connect(listener).await.unwrap();
+            assert_eq!(send_and_read(stream, "commit").await.unwrap(), "COMMIT");
+        }
+        assert!(world.metrics.render().contains(NEVER_EJECTED));
+        world.tasks.shutdown().trigger();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn server_that_speaks_first_fails_over_and_back() {
     let mut world = ProxyTestMesh::new();
     let (_dead, socket) = add_dead_db(&mut world).await;

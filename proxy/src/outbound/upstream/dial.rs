@@ -1,6 +1,8 @@
 //! Opens a TLS connection to a selected endpoint: directly within the cluster, or through a gateway of the endpoint's
 //! cluster, which sees only the SNI. Distinguishes gateway failures from endpoint failures.
 
+mod gateways;
+
 use std::{
     io,
     net::SocketAddr,
@@ -17,13 +19,9 @@ use mesh::{
     net::{
         dial::dial_address,
         probe::{ProbeRequest, send_gateway_probe},
-        resolver::dial_peer,
     },
     ops::format_error_chain,
-    route::{
-        eject::{FailureKind, MonotonicTime},
-        pick,
-    },
+    route::eject::{FailureKind, MonotonicTime},
     runtime::clock,
     subscribe::ViewReader,
 };
@@ -44,9 +42,6 @@ use crate::http::{
     http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, mux::MuxVersion, trust_watch::ServerTrustWatch,
     tunnel::TunnelTransport,
 };
-
-/// Maximum gateways to dial in one attempt.
-const GATEWAYS_PER_ATTEMPT: usize = 2;
 
 /// A gateway with this proxy's health and connection state for it.
 #[derive(Clone)]
@@ -143,8 +138,13 @@ pub(crate) enum UpstreamDialError {
     Full(String),
 }
 
-/// Why a TLS handshake failed.
+/// Why the TCP or TLS handshake failed.
 enum HandshakeError {
+    GatewayUnreachable(String),
+    /// The connection ended without a TLS alert.
+    Closed(String),
+    /// With the gateway that the connection went through.
+    TimedOut(Option<TrackedGateway>),
     /// The gateway or the inbound proxy does not know the name in the SNI.
     UnrecognizedName,
     Other(String),
@@ -154,7 +154,8 @@ impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::AlertReceived(AlertDescription::UnrecognisedName)) => Self::UnrecognizedName,
-            _ => Self::Other(format!("TLS: {}", format_error_chain(&error))),
+            Some(_) => Self::Other(format!("TLS: {}", format_error_chain(&error))),
+            None => Self::Closed(format!("TLS: {}", format_error_chain(&error))),
         }
     }
 }
@@ -209,16 +210,20 @@ impl UpstreamDialer {
             let began = self.health.started.elapsed();
             let sni = MeshSni::new(service.clone(), port, subset);
             let sni = sni.map_err(|error| self.record_connect_failure(upstream, &error.to_string()))?;
-            let (tcp, gateway) = self.connect_tcp(upstream).await?;
-            let handshake = self.tls_handshake(upstream, &sni, alpn, tcp, gateway.as_ref());
-            let limit = self.timeout(upstream);
-            match tokio::time::timeout(limit, handshake).await {
-                Ok(Ok(opened)) => return Ok(opened),
-                Ok(Err(HandshakeError::UnrecognizedName)) => {}
-                Ok(Err(HandshakeError::Other(reason))) => return Err(self.record_connect_failure(upstream, &reason)),
-                Err(_) => {
+            let opened = match upstream.gateways.is_empty() {
+                true => self.handshake_in_cluster(upstream, &sni, alpn).await,
+                false => self.handshake_through_gateways(upstream, &sni, alpn).await,
+            };
+            match opened {
+                Ok(opened) => return Ok(opened),
+                Err(HandshakeError::UnrecognizedName) => {}
+                Err(HandshakeError::GatewayUnreachable(reason)) => return Err(UpstreamDialError::Gateway(reason)),
+                Err(HandshakeError::Closed(reason) | HandshakeError::Other(reason)) => {
+                    return Err(self.record_connect_failure(upstream, &reason));
+                }
+                Err(HandshakeError::TimedOut(gateway)) => {
                     self.report_unresponsive(upstream, gateway.as_ref(), FailureKind::Connect, began);
-                    let reason = format!("{id}: no TLS handshake within {limit:?}");
+                    let reason = format!("{id}: no TLS handshake within {:?}", self.timeout(upstream));
                     return Err(UpstreamDialError::Endpoint(reason));
                 }
             }
@@ -250,19 +255,16 @@ impl UpstreamDialer {
         upstream.connect_timeout.unwrap_or(self.timeout)
     }
 
-    /// Opens a TCP connection to the endpoint, or to a gateway of its cluster.
-    async fn connect_tcp(
+    async fn handshake_in_cluster(
         &self,
         upstream: &UpstreamEndpoint,
-    ) -> Result<(TcpStream, Option<TrackedGateway>), UpstreamDialError> {
-        if !upstream.gateways.is_empty() {
-            let (tcp, gateway) = self.connect_to_gateway(&upstream.gateways).await?;
-            return Ok((tcp, Some(gateway)));
-        }
+        sni: &MeshSni,
+        alpn: Alpn,
+    ) -> Result<UpstreamTlsConnection, HandshakeError> {
         let address = SocketAddr::new(upstream.endpoint.address, upstream.endpoint.inbound_port);
         let tcp = dial_address(address, self.timeout(upstream)).await;
-        let tcp = tcp.map_err(|error| self.record_connect_failure(upstream, &format_error_chain(&error)))?;
-        Ok((tcp, None))
+        let tcp = tcp.map_err(|error| HandshakeError::Other(format_error_chain(&error)))?;
+        self.tls_handshake(upstream, sni, alpn, tcp, None).await
     }
 
     /// Completes the handshake with another proxy. The stream fails when that proxy is no longer trusted.
@@ -297,7 +299,12 @@ impl UpstreamDialer {
         let began = clock::now();
         let server = upstream.cluster_ip_peers.clone();
         let server = server.unwrap_or_else(|| ExpectedPeer::id(endpoint.identity.clone()));
-        let stream = self.connect_mutual_tls(tcp, name, &server, alpn).await?;
+        let stream = tokio::time::timeout(
+            self.timeout(upstream),
+            self.connect_mutual_tls(tcp, name, &server, alpn),
+        )
+        .await;
+        let stream = stream.map_err(|_| HandshakeError::TimedOut(gateway.cloned()))??;
         if let Some(gateway) = gateway {
             gateway.stats.record_activity(self.health.started.elapsed());
         }
@@ -340,30 +347,6 @@ impl UpstreamDialer {
         }
     }
 
-    async fn connect_to_gateway(
-        &self,
-        gateways: &[TrackedGateway],
-    ) -> Result<(TcpStream, TrackedGateway), UpstreamDialError> {
-        let mut tried: Vec<usize> = Vec::new();
-        let mut last = String::from("none known");
-        while tried.len() < GATEWAYS_PER_ATTEMPT
-            && let Some(at) = choose_gateway(gateways, &tried)
-        {
-            tried.push(at);
-            let gateway = &gateways[at];
-            match dial_peer(&gateway.gateway.address, self.timeout).await {
-                Ok(tcp) => return Ok((tcp, gateway.clone())),
-                Err(error) => {
-                    last = format!("{}: {}", gateway.gateway.id, format_error_chain(&error));
-                    if self.records_failures {
-                        self.health.record_failure(&gateway.stats, FailureKind::Connect, true);
-                    }
-                }
-            }
-        }
-        Err(UpstreamDialError::Gateway(last))
-    }
-
     /// Sends a health probe to a gateway. A TCP connect is not enough, since the kernel accepts connections for a hung
     /// process.
     pub(crate) async fn probe_gateway(&self, gateway: &TrackedGateway) -> bool {
@@ -377,24 +360,4 @@ impl UpstreamDialer {
         }
         probed.is_ok()
     }
-}
-
-/// Picks a gateway by power of two choices on open connections. Gateways that are ejected or suspected of being down
-/// are a last resort.
-fn choose_gateway(gateways: &[TrackedGateway], tried: &[usize]) -> Option<usize> {
-    for allow_unhealthy in [false, true] {
-        let weights = gateways.iter().enumerate().map(|(at, gateway)| {
-            let usable = !tried.contains(&at) && (allow_unhealthy || !gateway.is_ejected_or_suspect());
-            f64::from(u8::from(usable))
-        });
-        let dice = [fastrand::f64(), fastrand::f64()];
-        #[expect(clippy::cast_precision_loss, reason = "a count of connections")]
-        let load = |at: usize| gateways[at].connections() as f64;
-        let chosen = pick::power_of_two_choices(weights, dice, load);
-        // Try an unhealthy gateway only as the first choice of an attempt, since each one may cost a full timeout.
-        if chosen.is_some() && (!allow_unhealthy || tried.is_empty()) {
-            return chosen;
-        }
-    }
-    None
 }
