@@ -17,6 +17,7 @@ pub(crate) use egress_gateway::{EgressGatewayArgs, EgressGatewayCommand};
 pub(crate) use ingress::IngressArgs;
 pub(crate) use inject::InjectArgs;
 pub(crate) use install::InstallArgs;
+pub(crate) use join::JoinArgs;
 pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};
 pub(crate) use login::LoginArgs;
@@ -43,6 +44,7 @@ mod egress_gateway;
 mod ingress;
 mod inject;
 mod install;
+mod join;
 mod kind;
 mod local;
 mod login;
@@ -204,6 +206,8 @@ pub(crate) enum CliCommand {
     Kind(KindArgs),
     /// Write a commented configuration file for a daemon
     Init(InitArgs),
+    /// Add this machine to a region: get its certificate and write the configuration for a systemd unit. Needs root
+    Join(JoinArgs),
     /// Create a join token, with which a workload or gateway gets its first certificate
     Token(TokenArgs),
     /// List or change what the workloads of each account may serve
@@ -409,6 +413,19 @@ pub(crate) enum DaemonKind {
     Ingress,
     /// An egress gateway, run by `isthmus egress-gateway`
     EgressGateway,
+}
+
+impl DaemonKind {
+    /// The name of its command, unit, configuration file and data directory.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Registry => "registry",
+            Self::Gateway => "gateway",
+            Self::Proxy => "proxy",
+            Self::Ingress => "ingress",
+            Self::EgressGateway => "egress-gateway",
+        }
+    }
 }
 
 #[derive(Clone, Debug, Args)]

@@ -89,6 +89,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Coredns { force } => setup::install::print_coredns_config(context, force).await,
         CliCommand::Kind(args) => kind::run(args),
         CliCommand::Init(args) => setup::init::run(&args, &context.registry_addresses()?),
+        CliCommand::Join(args) => Box::pin(setup::join::run(context, &args)).await,
         CliCommand::Token(args) => security::token::run(context, args).await,
         CliCommand::Access(command) => security::access::run(context, command).await,
         CliCommand::Accounts { command } => security::accounts::run(context, command).await,

@@ -23,6 +23,7 @@ use self::{config::parse_proxy_config, hot_restart::run_restartable, reload::Rel
 use crate::{
     args::{DaemonArgs, GatewayArgs, LogArgs, ProxyArgs, RegistryArgs},
     failure::{CliError, CliExitCode, CliResult, OrFail},
+    machine,
 };
 
 #[cfg(test)]
@@ -47,8 +48,16 @@ pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
     if let Some(cluster) = cluster {
         return Box::pin(pod::run_registry_pod(cluster, config, stop)).await;
     }
-    let join = args.join.map(registry::NodeJoinCredential::Token);
-    registry::run(config, join, stop).await.or_fail()
+
+    let (data_dir, is_first_start) = (config.data_dir.clone(), args.join.is_some());
+    let saved_token = || mesh::input::read_credential(data_dir.join(machine::NODE_TOKEN_FILE)).ok();
+    let join = args.join.or_else(saved_token).map(registry::NodeJoinCredential::Token);
+    let ended = registry::run(config, join, stop).await.or_fail();
+    if is_first_start {
+        // That start is often by hand, and the next one by the unit.
+        machine::give_to_unit_user(&data_dir)?;
+    }
+    ended
 }
 
 /// Runs an east-west gateway until shutdown.

@@ -26,7 +26,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ),
     (
         "Daemon",
-        "init registry gateway proxy egress-gateway capture reload hot-restart drain",
+        "init join registry gateway proxy egress-gateway capture reload hot-restart drain",
     ),
     ("Other", "version completion"),
 ];

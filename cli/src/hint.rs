@@ -9,7 +9,7 @@ const PROGRAM: &str = "isthmus ";
 
 /// Commands that do not connect to an existing region.
 const OFFLINE_COMMANDS: &[&str] = &[
-    "capture", "cni", "demo", "drain", "gateway", "init", "install", "kind", "lint", "proxy", "reload", "up",
+    "capture", "cni", "demo", "drain", "gateway", "init", "install", "join", "kind", "lint", "proxy", "reload", "up",
 ];
 
 /// Options that select a region. A `next:` hint that already has one is left unchanged.

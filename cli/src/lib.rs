@@ -13,6 +13,7 @@ mod hint;
 mod kubeconfig;
 mod kubectl;
 mod local;
+mod machine;
 mod memory;
 #[cfg(test)]
 mod reference;

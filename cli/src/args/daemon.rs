@@ -34,7 +34,7 @@ pub(crate) enum RegistryCommand {
     /// Back up the catalog to a file, or restore a region from one
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Create a token for another node of this region: `isthmus registry --config FILE --join TOKEN`
+    /// Create a token for another node of this region: `isthmus join registry TOKEN`
     NodeToken {
         /// How long the token is valid
         #[arg(long, value_name = "DURATION", value_parser = super::parse_duration, default_value = "1h")]

@@ -8,6 +8,8 @@ mod cluster_restore;
 pub(crate) mod init;
 pub(crate) mod inject;
 pub(crate) mod install;
+pub(crate) mod join;
+pub(crate) mod ports;
 pub(crate) mod registry;
 pub(crate) mod reload;
 mod snapshot_file;

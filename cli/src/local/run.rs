@@ -1,7 +1,6 @@
 //! `isthmus run`: runs a command as a workload of a local region. Obtains its identity with the operator's credentials,
 //! starts a proxy on free ports with the command as its child, and cleans up on exit.
 
-mod ports;
 mod protocol;
 
 use std::{
@@ -15,12 +14,11 @@ use std::{
 use admin_client::join_token;
 use futures_util::future::try_join_all;
 use mesh::model::ServiceName;
-use toml::Value;
 
-use self::ports::{ServedPort, plan_served_ports};
 use super::workload::{LocalWorkload, connect_local_region, create_work_dir, parse_account};
 use crate::{
-    args::{GlobalOptions, HealthArg, RunArgs, UpstreamArg},
+    args::{GlobalOptions, RunArgs, UpstreamArg},
+    cmd::setup::ports::{ServedPort, format_service_table, format_upstream_table, plan_served_ports},
     daemon,
     failure::{CliError, CliExitCode, CliResult, OrFail},
     regions::LocalRegions,
@@ -31,6 +29,8 @@ use crate::{
 const DEFAULT_ACCOUNT: &str = "default/default";
 /// Loopback hosts, which bypass the proxy through `no_proxy`.
 const NO_PROXY_HOSTS: &str = "localhost,127.0.0.1,::1";
+/// Checks often, and allows an application some seconds to start.
+const HEALTH_TIMING: &str = "interval = \"500ms\"\nunhealthy_after = 10\n";
 
 /// Runs the command and returns its exit code.
 pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<ExitCode> {
@@ -175,14 +175,13 @@ fn format_proxy_settings(args: &RunArgs, ports: &[ServedPort]) -> String {
          [dns]\nenabled = false\n",
         args.capacity.unwrap_or(0)
     );
-    for upstream in &args.upstreams {
-        settings += &format!(
-            "\n[[upstream]]\nlisten = \"127.0.0.1:{}\"\nservice = \"{}\"\nport = {}\n",
-            upstream.local_port, upstream.service, upstream.port
-        );
-    }
+    settings.extend(args.upstreams.iter().map(format_upstream_table));
     match &args.service {
-        Some(service) => settings.extend(ports.iter().map(|port| format_service_table(service, port))),
+        Some(service) => settings.extend(
+            ports
+                .iter()
+                .map(|port| format_service_table(service.name(), port) + HEALTH_TIMING),
+        ),
         // A client-only workload has no inbound traffic to drain.
         None => settings.push_str("\n[drain]\ndelay = \"0s\"\n"),
     }
@@ -199,24 +198,6 @@ fn build_consul_env(api: SocketAddr) -> Vec<(&'static str, String)> {
         ("CONSUL_HTTP_ADDR", api.to_string()),
         ("SPRING_CLOUD_CONSUL_PORT", api.port().to_string()),
     ]
-}
-
-fn format_service_table(service: &ServiceName, port: &ServedPort) -> String {
-    let check = match &port.health {
-        None => String::new(),
-        Some(HealthArg::Http { path }) => format!("kind = \"http\"\npath = {}\n", Value::from(path.as_str())),
-        Some(HealthArg::Grpc { service }) => format!("kind = \"grpc\"\nservice = {}\n", Value::from(service.as_str())),
-    };
-    format!(
-        "\n[[service]]\nname = \"{}\"\nport = {}\nport_name = \"{}\"\nprotocol = \"{}\"\napp = \"127.0.0.1:{}\"\n\n\
-         [service.health]\n{check}\
-         # Applications may take some seconds to start.\ninterval = \"500ms\"\nunhealthy_after = 10\n",
-        service.name(),
-        port.number,
-        port.name,
-        port.given.protocol,
-        port.given.app_port,
-    )
 }
 
 /// Returns the environment variables that route non-loopback HTTP through the proxy and give its admin address.

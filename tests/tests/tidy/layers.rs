@@ -58,7 +58,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "cli/src",
-        "args help hint kubeconfig memory yaml connect regions render kubectl daemon cmd dashboard local demo",
+        "args help hint kubeconfig machine memory yaml connect regions render kubectl daemon cmd dashboard local demo",
     ),
 ];
 

@@ -9,6 +9,7 @@ use crate::{
     args::{DaemonKind, InitArgs},
     daemon::parse_config,
     failure::{CliError, CliExitCode, CliResult},
+    machine,
     render::{format_host_port, print_stdout},
 };
 
@@ -27,6 +28,9 @@ pub(crate) const TUNNELS: u16 = 15443;
 /// Prints or writes the configuration. `nodes` are the registry addresses given on the command line, if any.
 pub(crate) fn run(args: &InitArgs, nodes: &[String]) -> CliResult {
     let mut text = render_example(args)?;
+    if args.to.is_some() || args.advertise.is_some() {
+        text = make_id_unique(&text, machine::derive_machine_number(args.advertise.as_deref(), nodes));
+    }
     if let Some(host) = &args.advertise {
         text = set_config_values(&text, &build_advertise_values(args.daemon, host, nodes));
         validate_config(args.daemon, &text)?;
@@ -45,6 +49,9 @@ pub(crate) fn run(args: &InitArgs, nodes: &[String]) -> CliResult {
         CliError::new(exit, error).context(format!("cannot create {}", path.display()))
     })?;
     file.write_all(text.as_bytes())?;
+    if path.starts_with(machine::CONFIG_DIR) {
+        machine::let_unit_user_read(&file)?;
+    }
     print_stdout(&format!("wrote {}", path.display()))
 }
 
@@ -86,8 +93,15 @@ pub(crate) fn set_config_values(example: &str, values: &[(&str, Value)]) -> Stri
     text
 }
 
+/// Two processes with one ID would displace each other.
+fn make_id_unique(example: &str, suffix: u32) -> String {
+    let id = example.lines().find_map(|line| line.strip_prefix("id = "));
+    let id = machine::build_instance_id(id.unwrap_or_default().trim_matches('"'), suffix);
+    set_config_values(example, &["id", "workload.id"].map(|key| (key, id.as_str().into())))
+}
+
 /// The keys that advertise a daemon at `host`. Without `nodes`, the registry is assumed to be on the same machine.
-fn build_advertise_values(daemon: DaemonKind, host: &str, nodes: &[String]) -> Vec<(&'static str, Value)> {
+pub(super) fn build_advertise_values(daemon: DaemonKind, host: &str, nodes: &[String]) -> Vec<(&'static str, Value)> {
     let here = |port| Value::from(format_host_port(host, port));
     let registry = match nodes {
         [] => vec![format_host_port(host, API)].into(),

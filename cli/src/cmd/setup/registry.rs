@@ -17,6 +17,7 @@ use crate::{
     connect::rpc,
     daemon,
     failure::{CliError, CliExitCode, CliResult, OrFail},
+    machine,
 };
 
 pub(crate) async fn run(context: &CommandContext, command: RegistryCommand) -> CliResult {
@@ -73,6 +74,7 @@ async fn init_registry(context: &CommandContext, path: &Path) -> CliResult {
     registry::init_region(&config).await.map_err(|error| {
         CliError::new(CliExitCode::Refused, error).context(format!("region {region} was not created"))
     })?;
+    machine::give_to_unit_user(&config.data_dir)?;
     context.print_output(&InitializedRegion::from(&config), |initialized| {
         format!(
             "region {region} created, trust domain {domain}\n\
@@ -93,6 +95,7 @@ async fn restore_snapshot(context: &CommandContext, file: &Path, path: &Path, is
     restored.map_err(|error| {
         CliError::new(CliExitCode::Refused, error).context(format!("{} was not restored", file.display()))
     })?;
+    machine::give_to_unit_user(&config.data_dir)?;
     let (region, file, path) = (&config.region, file.display(), path.display());
     let next = format!("isthmus registry --config {path}, then join its other nodes again, and run isthmus doctor");
     let note = "revocations made after the snapshot are lost; repeat them with `isthmus revoke`, \

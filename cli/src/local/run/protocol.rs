@@ -10,9 +10,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::ports::ServedPort;
 use crate::{
     args::HealthArg,
+    cmd::setup::ports::ServedPort,
     failure::{CliError, CliResult},
     render::print_stderr,
 };
@@ -134,7 +134,8 @@ async fn classify_response(stream: &mut (impl AsyncRead + Unpin)) -> Option<Prot
 mod tests {
     use tokio::net::TcpListener;
 
-    use super::{super::ports::plan_served_ports, *};
+    use super::*;
+    use crate::cmd::setup::ports::plan_served_ports;
 
     const HTTP1: &[u8] = b"HTTP/1.1 404 Not Found\r\n\r\n";
     const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";

@@ -1,9 +1,10 @@
-//! Turns the `--port` and `--health` flags into the ports of a service. Deterministic, no I/O.
+//! Turns the `--port`, `--health` and `--upstream` flags into a proxy's configuration. Deterministic, no I/O.
 
 use mesh::model::Protocol;
+use toml::Value;
 
 use crate::{
-    args::{HealthArg, PortArg},
+    args::{HealthArg, PortArg, UpstreamArg},
     failure::{CliError, CliResult},
 };
 
@@ -11,19 +12,19 @@ const HTTP_PORT: u16 = 80;
 
 /// One port that the command serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ServedPort {
+pub(crate) struct ServedPort {
     /// The flag as it was given.
-    pub(super) given: PortArg,
+    pub(crate) given: PortArg,
     /// The port that clients call.
-    pub(super) number: u16,
-    pub(super) name: String,
+    pub(crate) number: u16,
+    pub(crate) name: String,
     /// Without one, the port is healthy while it accepts connections.
-    pub(super) health: Option<HealthArg>,
+    pub(crate) health: Option<HealthArg>,
 }
 
 impl ServedPort {
     /// The flag that declares this port with another protocol.
-    pub(super) fn flag_for(&self, protocol: Protocol) -> String {
+    pub(crate) fn flag_for(&self, protocol: Protocol) -> String {
         let service_port = self.given.service_port.map(|port| format!("{port}:"));
         format!(
             "--port {}{}/{protocol}",
@@ -34,7 +35,7 @@ impl ServedPort {
 }
 
 /// A port without a service port keeps its number, except that the first HTTP one becomes port 80 if that is free.
-pub(super) fn plan_served_ports(given: &[PortArg], checks: &[HealthArg]) -> CliResult<Vec<ServedPort>> {
+pub(crate) fn plan_served_ports(given: &[PortArg], checks: &[HealthArg]) -> CliResult<Vec<ServedPort>> {
     let own_number = |port: &PortArg| port.service_port.unwrap_or(port.app_port);
     let mut is_http_port_free = given.iter().all(|port| own_number(port) != HTTP_PORT);
     let mut ports: Vec<ServedPort> = Vec::new();
@@ -73,6 +74,31 @@ pub(super) fn plan_served_ports(given: &[PortArg], checks: &[HealthArg]) -> CliR
         port.health = Some(check.clone());
     }
     Ok(ports)
+}
+
+/// The text ends inside `[service.health]`.
+pub(crate) fn format_service_table(service: &str, port: &ServedPort) -> String {
+    let check = match &port.health {
+        None => String::new(),
+        Some(HealthArg::Http { path }) => format!("kind = \"http\"\npath = {}\n", Value::from(path.as_str())),
+        Some(HealthArg::Grpc { service }) => format!("kind = \"grpc\"\nservice = {}\n", Value::from(service.as_str())),
+    };
+    format!(
+        "\n[[service]]\nname = {}\nport = {}\nport_name = \"{}\"\nprotocol = \"{}\"\napp = \"127.0.0.1:{}\"\n\n\
+         [service.health]\n{check}",
+        Value::from(service),
+        port.number,
+        port.name,
+        port.given.protocol,
+        port.given.app_port,
+    )
+}
+
+pub(crate) fn format_upstream_table(upstream: &UpstreamArg) -> String {
+    format!(
+        "\n[[upstream]]\nlisten = \"127.0.0.1:{}\"\nservice = \"{}\"\nport = {}\n",
+        upstream.local_port, upstream.service, upstream.port
+    )
 }
 
 #[cfg(test)]
