@@ -95,7 +95,8 @@ pub(crate) async fn run_endpoints_command(context: &CommandContext, args: Endpoi
             return context.print_output(&done, |_| "unverified endpoints are removed".to_owned());
         }
         Some(EndpointsCommand::Maintenance { id, end }) => {
-            let none = format!("{id} has no endpoints now; the change applies when it returns, or to /healthz of an ingress");
+            let none =
+                format!("{id} has no endpoints now; the change applies when it returns, or to /healthz of an ingress");
             let request = SetMaintenanceRequest { id, end };
             (rpc!(client.set_maintenance(request)).await?, none)
         }
