@@ -15,7 +15,7 @@ REDIAL_SECONDS = 7
 
 
 def check_night(fleet: Fleet) -> None:
-    lab = RestoreLab(fleet, registry_toml='certificates.lifetime = "24h"', moves_clocks=True)
+    lab = RestoreLab(fleet, moves_clocks=True)
     lab.outdate_snapshot()
     with lab.without_failures():
         fleet.turn_off(*fleet.nodes)
