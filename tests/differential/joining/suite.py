@@ -1,4 +1,4 @@
-"""Builds a region with the guides' commands alone: as root with a strict umask, under the units, with no file edited."""
+"""Builds a region with the guides' commands alone: as root with a strict umask, under the units, editing no file."""
 
 import argparse
 import json
