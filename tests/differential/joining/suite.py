@@ -31,7 +31,7 @@ class Region:
     def add_machine(self, name: str) -> Machine:
         """All are copies of one image."""
         machine = Machine(Host(name, "eu", Role(name)), self.router, self.isthmus, self.directory / "hosts")
-        machine.run("sh", "-ec", "hostname Image_1.example; umount /var/lib/isthmus; rm -r /var/lib/isthmus")
+        machine.run("sh", "-ec", "hostname Image-1.example; umount /var/lib/isthmus; rm -r /var/lib/isthmus")
         machine.write("/etc/machine-id", "1\n")
         machine.write("/etc/resolv.conf", "nameserver 10.1.0.1\n")
         return machine
