@@ -227,8 +227,19 @@ async fn distinguishes_causes_of_connection_failure() {
     let region = world.west_region();
     let (own, address) = (region.node_dir(1).join("operator"), region.api_addresses());
     let now = clock::wall();
-    let names = |addresses: &[String], dir: &Path| run_doctor(addresses, dir).names;
-    assert_eq!(names(&address, &own), [""; 0]);
+    assert_eq!(run_doctor(&address, &own).names, [""; 0]);
+
+    // Whatever the cause, `doctor` adds how long the certificates last without a registry.
+    let time_left = "certificates-running-out";
+    eventually("doctor knows the time left", async || {
+        run_doctor(&[find_unused_address()], &own).names == [time_left, "port-closed"]
+    })
+    .await;
+    let names = |addresses: &[String], dir: &Path| {
+        let mut names = run_doctor(addresses, dir).names;
+        names.retain(|name| name != time_left);
+        names
+    };
 
     // Check how `doctor` reports unreachable addresses.
     assert_eq!(names(&[find_unused_address()], &own), ["port-closed"]);
