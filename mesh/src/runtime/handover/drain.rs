@@ -9,7 +9,7 @@ use tracing::info;
 use super::phase::HANDOVER;
 use crate::runtime::{DrainTracker, Shutdown, TaskSupervisor, clock};
 
-/// How long a replaced process keeps its streams. It is in nobody's way, but runs an old binary.
+/// How long a replaced process keeps its streams. It blocks no port, but runs an old binary.
 const REPLACED_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 /// How long an idle HTTP/1 connection waits for a request whose response can announce the close. Most pools give up an
 /// idle connection within the first; the second covers a busy client.

@@ -33,7 +33,7 @@ impl CatalogState {
         Some(RecordSpec::OidcBinding(name.to_owned(), binding.into()))
     }
 
-    /// Whether a binding admits nobody, because the name of its removed tenant or issuer may now stand for another.
+    /// Whether a binding is suspended, because the name of its removed tenant or issuer may now stand for another.
     pub(crate) fn is_binding_suspended(&self, name: &str) -> bool {
         self.cutoff(CredentialCutoff::BindingLostTenant(name)).is_some()
             || self.cutoff(CredentialCutoff::BindingLostIssuer(name)).is_some()
