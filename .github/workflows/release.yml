@@ -1,4 +1,4 @@
-# A tag such as v0.4.0 publishes the packages, the container image and the Helm chart of that version.
+# A tag such as v0.5.0 publishes the packages, the container image and the Helm chart of that version.
 name: Release
 
 on:

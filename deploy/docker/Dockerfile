@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# Build from the root of the repository: docker build --file deploy/docker/Dockerfile --tag isthmus:0.4.0 .
+# Build from the root of the repository: docker build --file deploy/docker/Dockerfile --tag isthmus:0.5.0 .
 # To make `isthmus --version` print the commit, add: --build-arg ISTHMUS_COMMIT="$(git rev-parse --short=12 HEAD)"
 # For profile-guided optimization, as in published images, add: --build-arg PGO=true
 
@@ -26,7 +26,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 # This base has glibc and CA certificates but no shell, and runs as the non-root UID 65532.
 FROM gcr.io/distroless/cc-debian12:nonroot
 ARG ISTHMUS_COMMIT
-LABEL org.opencontainers.image.version="0.4.0" org.opencontainers.image.revision="$ISTHMUS_COMMIT"
+LABEL org.opencontainers.image.version="0.5.0" org.opencontainers.image.revision="$ISTHMUS_COMMIT"
 COPY --from=build /out/ /
 # 15012 API, 15013 raft, 15014 HTTP, 15016 federation, 8053 DNS; 15443 gateway; 15001/15006 proxy; 15017 webhook; 15021 probes.
 EXPOSE 15012 15013 15014 15016 8053/udp 8053/tcp 15443 15001 15006 15017 15021

@@ -63,7 +63,7 @@ pub(crate) fn test_injection_config() -> InjectionConfig {
         trust_domain: "eu".parse().unwrap(),
         roots: "-----BEGIN CERTIFICATE-----\nMIIBszCCAVmgAwIBAgIU\n-----END CERTIFICATE-----\n".into(),
     };
-    InjectionConfig::new(&trust, "isthmus:0.4.0".into())
+    InjectionConfig::new(&trust, "isthmus:0.5.0".into())
 }
 
 fn manifests_dir() -> PathBuf {

@@ -33,7 +33,7 @@ spec:
     metadata:
       annotations:
         checksum/config: 5f2c1ab0
-        isthmus.dev/injected: "0.4.0"
+        isthmus.dev/injected: "0.5.0"
         kubectl.kubernetes.io/default-container: nginx
       labels:
         app.kubernetes.io/name: web
@@ -66,7 +66,7 @@ spec:
         - apply
         - --all-but=2102
         - --inbound=all
-        image: isthmus:0.4.0
+        image: isthmus:0.5.0
         name: isthmus-capture
         resources:
           requests:
@@ -139,7 +139,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.labels['topology.kubernetes.io/zone']
-        image: isthmus:0.4.0
+        image: isthmus:0.5.0
         lifecycle:
           preStop:
             exec:
