@@ -54,7 +54,9 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     let hints = hint::HintConnectionFlags::new(&cli.global);
-    execute_command(cli).unwrap_or_else(|failure| {
+    let done = execute_command(cli);
+    mesh::ops::flush_log();
+    done.unwrap_or_else(|failure| {
         render::print_stderr(&hints.add_to_hints(&format!("isthmus: {failure}")));
         failure.exit.into()
     })

@@ -9,7 +9,7 @@ mod retry_save;
 pub use chain::format_error_chain;
 pub use config::{ConfigErrors, ConfigSection, ConfigValue, diff_config_keys};
 pub use file::write_atomically;
-pub use log::{LogFormat, LogThrottle, init_log};
+pub use log::{LogFormat, LogThrottle, flush_log, init_log};
 #[doc(hidden)]
 pub use retry_save::retry_save;
 

@@ -1,5 +1,7 @@
 //! Logging setup: one line per event on standard error, as text or JSON. Only `main` calls this.
 
+mod queue;
+
 use std::{
     io::{self, Write},
     time::Duration,
@@ -8,6 +10,8 @@ use std::{
 use tokio::time::Instant;
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt};
 
+use self::queue::QueueWriter;
+pub use self::queue::flush_log;
 use crate::{input::one_line, quota::GcraLimiter, runtime::clock};
 
 /// The format of log lines.
@@ -49,7 +53,7 @@ impl<W: Write> Write for SingleLineWriter<W> {
 pub fn init_log(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     let builder = fmt()
         .with_env_filter(self::build_filter(filter)?)
-        .with_writer(|| SingleLineWriter(io::stderr()));
+        .with_writer(|| SingleLineWriter(QueueWriter));
     // A second call in one process (tests) keeps the first subscriber.
     let _ = match format {
         LogFormat::Text => builder.with_ansi(false).try_init(),
