@@ -428,6 +428,9 @@ impl SvidRenewer {
         if issued.bundles.iter().any(is_newer) {
             self.identity.replace_bundles(issued.bundles.iter().cloned());
         }
+        if !expiry::wait_until_better(&issued.svid, &self.identity.svid()).await {
+            return Ok(());
+        }
         let replaced = self.identity.replace_svid(issued.svid.clone());
         replaced.map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
         self.renewed.increment(1);

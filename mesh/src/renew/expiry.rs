@@ -30,6 +30,22 @@ pub fn renewal_time(svid: &Svid) -> Timestamp {
     svid.renew_at().min(svid.not_before().plus(RENEWAL_INTERVAL_MAX))
 }
 
+/// A registry whose clock is ahead issues certificates that peers do not accept yet. Returns whether `issued` should
+/// replace `current`, after waiting for it if `current` works meanwhile.
+pub(super) async fn wait_until_better(issued: &Svid, current: &Svid) -> bool {
+    loop {
+        let now = clock::wall();
+        if !issued.is_from_future(now) || now >= current.not_after() || issued.not_before() < current.not_before() {
+            return true;
+        }
+        if current.is_from_future(now) || issued.is_from_future(now.plus(RENEWAL_INTERVAL_MAX)) {
+            tracing::warn!("the registry's clock is ahead of this machine's; keeping the current certificate");
+            return false;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
 /// Spawns a task that keeps the process unready while its certificate is expired.
 pub fn hold_readiness_while_expired(identity: LocalIdentity, ready: Readiness, tasks: &TaskSupervisor) {
     tasks.spawn_until_shutdown("certificate-expiry", ExitPolicy::StopProcess, async move {

@@ -74,6 +74,24 @@ def check_one_clock(fleet: Fleet, nodes: int) -> None:
             fleet.expect_service(when)
 
 
+def check_fast_registry(fleet: Fleet) -> None:
+    """Its new certificates are not valid yet for the machines, so these keep the old ones meanwhile."""
+    fleet.start()
+    fleet.offset += 2 * HOUR
+    fleet.set_clock(fleet.nodes[0].name, 120)
+    time.sleep(NOTICE_SECONDS)
+    for name in ("operator", *(it.name for it in fleet.agents)):
+        fleet.set_clock(name, 0)
+
+    def has_renewed() -> bool:
+        assert fleet.has_valid_certificate(data_dir(fleet.pay) / "identity")
+        return "certificate renewed" in fleet.pay.log.read_text()
+
+    eventually("pay has renewed its certificate", has_renewed)
+    time.sleep(NOTICE_SECONDS)
+    assert has_renewed()
+
+
 def check_years_wrong(fleet: Fleet, nodes: int) -> None:
     """The CA, a token and a temporary policy outlast a clock that is wrong for 30 s, also across a restart."""
 
