@@ -3,7 +3,7 @@
 use std::{
     fs::{self, Permissions},
     hash::{DefaultHasher, Hash, Hasher},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::SocketAddr,
     os::unix::fs::PermissionsExt,
     path::Path,
     process::Command,
@@ -62,21 +62,11 @@ pub(crate) fn build_instance_id(name: &str, suffix: u32) -> String {
 
 /// A number that differs between machines, also between copies of one image, and that repeats on the same one.
 pub(crate) fn derive_machine_number(advertise: Option<&str>, registry: &[String]) -> u32 {
-    let address = registry.iter().find_map(|node| find_source_address(node.parse().ok()?));
+    let mut nodes = registry.iter().filter_map(|node| node.parse::<SocketAddr>().ok());
+    let address = nodes.find_map(|node| mesh::net::own_address::find_route_source(None, node.ip()).ok());
     let mut hasher = DefaultHasher::new();
     (read_host_label(), fs::read("/etc/machine-id").ok(), advertise, address).hash(&mut hasher);
     hasher.finish() as u32
-}
-
-/// Asks the routing table. Sends nothing.
-fn find_source_address(destination: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match destination {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(destination).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]

@@ -65,9 +65,11 @@ impl RegistryNodes {
             warn!(%error, file = %file.display(), "cannot read the saved registry node addresses; using configured ones");
             Vec::new()
         });
+        let unsaved = Arc::default();
         Self {
             discovered: Arc::new(ArcSwap::from_pointee(discovered)),
-            history: history::RegistryHistory::load(file.with_file_name("")),
+            history: history::RegistryHistory::load(file.with_file_name(""), Arc::clone(&unsaved)),
+            unsaved,
             file: Some(file.into()),
             ..Self::from(configured)
         }
@@ -104,10 +106,21 @@ impl RegistryNodes {
         }
     }
 
+    /// Only a lease brings new addresses, so a replaced process reads those that its successor has saved.
+    async fn reload_discovered(&self) {
+        if let Some(file) = self.file.clone()
+            && let Ok(Ok(saved)) = tokio::task::spawn_blocking(move || load_node_addresses(&file)).await
+            && !saved.is_empty()
+        {
+            self.discovered.store(Arc::new(saved));
+        }
+    }
+
     /// Repeats each failed save until it succeeds. Runs until dropped.
     pub(crate) async fn retry_failed_saves(self) {
         loop {
             self.unsaved.notified().await;
+            retry_save("the registry's history", || self.history.save()).await;
             retry_save("the addresses of the registry nodes", || self.save()).await;
         }
     }

@@ -23,6 +23,8 @@ use crate::model::{VIRTUAL_V4, VIRTUAL_V6};
 
 /// Marks the registration of a workload whose machine does not have the registered address.
 pub const ADDRESS_LOST_LABEL: &str = "isthmus.dev/address-lost";
+/// Marks that of a workload whose capture rules were removed from the firewall.
+pub const CAPTURE_LOST_LABEL: &str = "isthmus.dev/capture-lost";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// While the address exists, only one in this many checks looks at the routes, since that may need DNS.
@@ -172,7 +174,8 @@ pub fn is_own_address(address: IpAddr) -> bool {
     has_address(address) == Some(true)
 }
 
-fn find_route_source(from: Option<IpAddr>, to: IpAddr) -> io::Result<IpAddr> {
+/// The address that packets to `to` would come from. Sends nothing.
+pub fn find_route_source(from: Option<IpAddr>, to: IpAddr) -> io::Result<IpAddr> {
     let any = match to {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

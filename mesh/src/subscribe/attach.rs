@@ -24,20 +24,20 @@ use crate::{
     model::EndpointState,
     net::{
         grpc::{FINDS_QUORUM_HEADER, is_max_age_status},
-        nodes::{RegistryConnection, RegistryNodes},
+        nodes::RegistryConnection,
     },
     ops::MetricsRegistry,
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, WallClock},
     subscribe::{
-        TapChannel, TrafficSource,
         lease_holder::{LeaseHolder, build_update_message},
         traffic_reporter::TrafficReporter,
-        usage::UsageReporter,
     },
 };
 
+mod config;
 mod error;
 
+pub use config::AttachConfig;
 use error::AttachError;
 
 #[doc(hidden)]
@@ -50,43 +50,6 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 const HEARTBEAT_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for deregistration, so that an unreachable registry does not block shutdown.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Configuration of a [`LeaseAttachment`].
-#[derive(Clone, Debug)]
-pub struct AttachConfig {
-    /// The region's registry nodes, kept up to date from the registry's replies.
-    pub nodes: RegistryNodes,
-    /// Initial and maximum reconnect backoff. Default 100 ms to 5 s.
-    pub retry: (Duration, Duration),
-    /// Timeout per connection attempt, including the handshake. Default 2 s.
-    pub connect_timeout: Duration,
-    /// Timeout for the node to commit the registration. Default 5 s, longer than a leader election.
-    pub commit_timeout: Duration,
-    /// Request counters for tenant rate limits. `None` if the lease holder sends no requests.
-    pub spending: Option<Arc<UsageReporter>>,
-    /// Source of traffic statistics for the registry. `None` if the lease holder sends no requests.
-    pub measured: Option<TrafficSource>,
-    /// Passes the registry's request tap filters to the proxy, and the captured requests back.
-    pub tapped: Arc<TapChannel>,
-    /// Receives the registry's reports about the pod that the workload names. `None` if it names none.
-    pub pod_states: Option<watch::Sender<pb::PodState>>,
-}
-
-impl AttachConfig {
-    #[must_use]
-    pub fn new(nodes: impl Into<RegistryNodes>) -> Self {
-        Self {
-            nodes: nodes.into(),
-            retry: (Duration::from_millis(100), Duration::from_secs(5)),
-            connect_timeout: Duration::from_secs(2),
-            commit_timeout: Duration::from_secs(5),
-            spending: None,
-            measured: None,
-            tapped: Arc::default(),
-            pod_states: None,
-        }
-    }
-}
 
 /// A workload's endpoint IDs, keyed by service name.
 pub type EndpointIds = BTreeMap<String, String>;
@@ -364,10 +327,14 @@ impl LeaseTask {
         // Keep one definition in flight at a time, so that responses can be matched to it.
         let mut is_acknowledged = true;
         let mut uncommitted_states = 0_usize;
+        // Keepalive would find a silent node only when the lease has expired.
+        let mut silence = tokio::time::interval(beat.period().mul_f64(1.5));
+        silence.reset();
         loop {
             let mut next = tokio::select! {
                 reply = replies.message() => {
                     let reply = reply?.ok_or(AttachError::Closed)?;
+                    silence.reset();
                     match reply.kind {
                         Some(ReplyKind::Attached(_)) => {
                             beat = tokio::time::interval(self.on_attached(reply).await);
@@ -396,8 +363,12 @@ impl LeaseTask {
                         Some(ReplyKind::CommittedRevision(_)) => {
                             uncommitted_states = uncommitted_states.saturating_sub(1);
                         }
-                        None => connection.isolation_reported.notify_one(),
+                        None => connection.suspected.notify_one(),
                     }
+                    continue;
+                }
+                _ = silence.tick() => {
+                    connection.suspected.notify_one();
                     continue;
                 }
                 _ = beat.tick() => Kind::Heartbeat(usage.take_heartbeat()),

@@ -3,8 +3,11 @@
 
 use std::{fs, path::Path};
 
-use mesh::{ops::write_atomically, runtime::ExitPolicy};
-use tracing::{info, warn};
+use mesh::{
+    ops::{retry_save, write_atomically},
+    runtime::ExitPolicy,
+};
+use tracing::info;
 
 use crate::app::startup::WorkloadRuntime;
 
@@ -15,15 +18,17 @@ pub(super) fn persist_maintenance(runtime: &WorkloadRuntime, data_dir: &Path) {
     let mut changes = maintenance.subscribe();
     let saving = async move {
         while changes.changed().await.is_ok() {
-            let (is_on, marker) = (*changes.borrow_and_update(), marker.clone());
-            info!(is_on, "maintenance changed");
-            let save = move || match is_on {
-                true => write_atomically(&marker, &[]),
-                false => fs::remove_file(marker),
+            info!(is_on = *changes.borrow(), "maintenance changed");
+            let save = || {
+                let (is_on, marker) = (*changes.borrow_and_update(), marker.clone());
+                let write = move || match is_on {
+                    true => write_atomically(&marker, &[]),
+                    false if marker.exists() => fs::remove_file(marker),
+                    false => Ok(()),
+                };
+                async { tokio::task::spawn_blocking(write).await? }
             };
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
-                warn!(%error, "cannot save the maintenance state in data_dir");
-            }
+            retry_save("the maintenance state", save).await;
         }
     };
     runtime

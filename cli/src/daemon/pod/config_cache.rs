@@ -2,11 +2,14 @@
 //! the API server is unavailable.
 
 use std::{
-    fs,
+    future::ready,
     path::{Path, PathBuf},
 };
 
-use tracing::warn;
+use mesh::{
+    ops::{retry_save, write_atomically},
+    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
+};
 
 use crate::{args::ConfigSource, failure::CliResult};
 
@@ -35,8 +38,11 @@ impl ClusterConfigCache {
     /// Saves the overrides for the next start and returns them.
     pub(super) fn store(&self, settings: Vec<String>) -> Vec<String> {
         let text = serde_json::to_string_pretty(&settings).unwrap_or_default();
-        if let Err(error) = fs::write(&self.0, text) {
-            warn!(%error, "cannot write {}", self.0.display());
+        let file = self.0.clone();
+        let write = move || write_atomically(&file, text.as_bytes());
+        if write().is_err() {
+            let retrying = retry_save("the cluster's settings", move || ready(write()));
+            TaskSupervisor::new(Shutdown::default()).spawn("cluster-settings", ExitPolicy::Ignore, retrying);
         }
         settings
     }

@@ -23,6 +23,11 @@ pub async fn check_quorum(channel: Channel) -> Result<bool, Status> {
     Ok(reply.into_inner().has_quorum)
 }
 
+async fn may_have_quorum(channel: Channel) -> bool {
+    let checked = check_quorum(channel).await;
+    checked.unwrap_or_else(|status| status.code() == Code::Unimplemented)
+}
+
 /// Dials all addresses at once. Returns the first node that has a quorum, or is too old to report it.
 pub(crate) async fn find_quorum(
     addresses: &[String],
@@ -34,9 +39,7 @@ pub(crate) async fn find_quorum(
     for address in addresses {
         attempts.push(timeout(CHECK_TIMEOUT, async move {
             let channel = dial_grpc(address, credentials, expect, timeouts).await.ok()?;
-            let checked = check_quorum(channel.clone()).await;
-            let is_usable = checked.unwrap_or_else(|status| status.code() == Code::Unimplemented);
-            is_usable.then_some(channel)
+            may_have_quorum(channel.clone()).await.then_some(channel)
         }));
     }
 
@@ -55,7 +58,7 @@ pub async fn prefer_quorum(
     expect: &ExpectedPeer,
     timeouts: ChannelTimeouts,
 ) -> Channel {
-    if addresses.len() < 2 || Box::pin(check_quorum(channel.clone())).await.unwrap_or(true) {
+    if addresses.len() < 2 || Box::pin(may_have_quorum(channel.clone())).await {
         return channel;
     }
     find_quorum(addresses, credentials, expect, timeouts)

@@ -16,7 +16,7 @@ use super::RegistryNodes;
 use crate::{
     identity::{ExpectedPeer, LocalIdentity, SystemRole},
     net::grpc::{ChannelTimeouts, GrpcDialError, RefusalReason, check_quorum, connect_patiently, find_quorum},
-    runtime::{ExponentialBackoff, clock},
+    runtime::{ExponentialBackoff, clock, handover::HANDOVER},
 };
 
 /// How often a daemon without a lease asks whether its node has a quorum.
@@ -44,8 +44,8 @@ pub(crate) struct RegistryConnection {
     /// How long connecting took. A node that was slow to admit gets as much longer for its first responses.
     pub(crate) waited: Duration,
     has_failed: AtomicBool,
-    /// Notified when the node reports that it may be cut off.
-    pub(crate) isolation_reported: Notify,
+    /// Notified when the node is silent, or reports that it may be cut off.
+    pub(crate) suspected: Notify,
     leased: watch::Sender<u64>,
 }
 
@@ -60,6 +60,9 @@ impl RegistryNodes {
         let _found = self.connection.found.lock().take();
         if let Some(open) = self.open_connection(identity) {
             return Ok(open);
+        }
+        if HANDOVER.replaced.is_triggered() {
+            self.reload_discovered().await;
         }
         let expect = ExpectedPeer::System(SystemRole::Registry, identity.trust_domain());
         let began = clock::now();
@@ -80,7 +83,7 @@ impl RegistryNodes {
             identity: identity.clone(),
             number,
             waited,
-            isolation_reported: Notify::new(),
+            suspected: Notify::new(),
             has_failed: AtomicBool::new(false),
             leased: self.connection.leased.clone(),
         });
@@ -89,11 +92,11 @@ impl RegistryNodes {
     }
 
     /// Completes when the node of `current` has no quorum and another node has one, which the next [`Self::connect`]
-    /// returns. Looks each time that the node reports its isolation.
+    /// returns. Looks each time that the node is suspected.
     pub(crate) async fn wait_for_better_node(&self, current: &RegistryConnection) {
         let mut backoff = ExponentialBackoff::new(SEARCH_PAUSE.0, SEARCH_PAUSE.1);
         loop {
-            current.isolation_reported.notified().await;
+            current.suspected.notified().await;
             if Box::pin(self.move_to_quorum(current)).await == Ok(true) {
                 return;
             }
@@ -101,10 +104,13 @@ impl RegistryNodes {
         }
     }
 
-    /// Like [`Self::wait_for_better_node`], for a daemon that has no lease to carry the report.
+    /// Like [`Self::wait_for_better_node`], for a daemon that has no lease to carry the report, or has handed it over.
     pub(crate) async fn poll_for_better_node(&self, current: &RegistryConnection) {
         tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
-        while *current.leased.borrow() == 0 {
+        loop {
+            if *current.leased.borrow() > 0 {
+                HANDOVER.replaced.triggered().await;
+            }
             match Box::pin(self.move_to_quorum(current)).await {
                 Ok(true) => return,
                 Err(Code::Unimplemented) => break,
@@ -116,8 +122,9 @@ impl RegistryNodes {
 
     /// Returns whether it has replaced `current`.
     async fn move_to_quorum(&self, current: &RegistryConnection) -> Result<bool, Code> {
-        if check_quorum(current.channel()).await.map_err(|status| status.code())? {
-            return Ok(false);
+        match check_quorum(current.channel()).await.map_err(|status| status.code()) {
+            Ok(false) | Err(Code::DeadlineExceeded) => {}
+            checked => return checked.map(|_| false),
         }
 
         let (addresses, credentials) = (self.addresses_to_dial(), current.identity.clone().into());

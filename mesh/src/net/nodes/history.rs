@@ -1,11 +1,10 @@
 //! What a daemon remembers for the case that its registry is restored: the incarnations that it must not return to, and
 //! the registry's receipt for its account's grant. Both come in gRPC metadata, and are opaque text here.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tonic::{Request, Status, metadata::MetadataMap};
-use tracing::warn;
 
 use crate::{identity::write_private_file, input::read_credential};
 
@@ -31,11 +30,24 @@ struct HistoryFile {
     replaced: Vec<String>,
     receipt: String,
     is_unsaved: bool,
+    save_failed: Arc<Notify>,
+}
+
+impl HistoryFile {
+    async fn save(&mut self) -> io::Result<()> {
+        if let Some(directory) = self.directory.clone().filter(|_| self.is_unsaved) {
+            let text = format!("{}\n{}", self.replaced.join(","), self.receipt);
+            let write = move || write_private_file(&directory, FILE, &text).map_err(io::Error::other);
+            tokio::task::spawn_blocking(write).await??;
+            self.is_unsaved = false;
+        }
+        Ok(())
+    }
 }
 
 impl RegistryHistory {
     /// A damaged file counts as empty, and the registry fills it again. Blocking.
-    pub(super) fn load(directory: PathBuf) -> Self {
+    pub(super) fn load(directory: PathBuf, save_failed: Arc<Notify>) -> Self {
         let text = read_credential(directory.join(FILE)).unwrap_or_default();
         let (replaced, receipt) = text.split_once('\n').unwrap_or_default();
         Self(Arc::new(Mutex::new(HistoryFile {
@@ -43,6 +55,7 @@ impl RegistryHistory {
             replaced: replaced.split_terminator(',').map(str::to_owned).collect(),
             receipt: receipt.to_owned(),
             is_unsaved: false,
+            save_failed,
         })))
     }
 
@@ -76,14 +89,14 @@ impl RegistryHistory {
             file.is_unsaved = true;
         }
 
-        if let Some(directory) = file.directory.clone().filter(|_| file.is_unsaved) {
-            let text = format!("{}\n{}", file.replaced.join(","), file.receipt);
-            match tokio::task::spawn_blocking(move || write_private_file(&directory, FILE, &text)).await {
-                Ok(Err(error)) => warn!(%error, "registry history not saved; retrying with the next connection"),
-                _ => file.is_unsaved = false,
-            }
+        if file.save().await.is_err() {
+            file.save_failed.notify_one();
         }
         Ok(())
+    }
+
+    pub(super) async fn save(&self) -> io::Result<()> {
+        self.0.lock().await.save().await
     }
 }
 
@@ -107,10 +120,31 @@ mod tests {
         let responses = ["", "a", "b", "a", "b,a", "a", "", "c,a,b", "d,a,c", "b", "d"];
         let mut refused = Vec::new();
         for (index, header) in responses.into_iter().enumerate() {
-            let history = RegistryHistory::load(directory.path().to_owned());
+            let history = RegistryHistory::load(directory.path().to_owned(), Arc::default());
             let response = request_with_header((), HISTORY_HEADER, header);
             refused.extend(history.check_response(response.metadata()).await.err().map(|_| index));
         }
         assert_eq!(refused, [5, 6, 9]);
+    }
+
+    #[tokio::test]
+    async fn failed_save_is_retried_without_a_new_connection() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(FILE);
+        let nodes = super::super::RegistryNodes::persisted_in(directory.path().join("nodes"), Vec::new());
+        std::fs::create_dir(&file).unwrap();
+        let response = request_with_header((), HISTORY_HEADER, "b,a");
+        nodes.history.check_response(response.metadata()).await.unwrap();
+
+        std::fs::remove_dir(&file).unwrap();
+        let saved = async {
+            while !file.is_file() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            () = nodes.retry_failed_saves() => unreachable!(),
+            saved = tokio::time::timeout(std::time::Duration::from_secs(60), saved) => saved.unwrap(),
+        }
     }
 }
