@@ -7,10 +7,15 @@ mod phase;
 mod sockets;
 mod state;
 
-pub use drain::{finish_replaced, linger, wait_for_last_request, wait_until_retired, wait_until_unused};
+pub use drain::{
+    finish_replaced, limit_exit_wait, linger, wait_for_last_request, wait_until_retired, wait_until_unused,
+};
 pub use phase::{HANDOVER, HandoverPhases, TakeoverStatus};
 pub(crate) use sockets::inherit_socket;
 pub use sockets::{
     SharedListener, has_inherited_sockets, inherit_unix_listener, list_listeners, set_inherited_sockets,
 };
-pub use state::{RuntimeState, carry_state, export_state, forget_state, import_state, inherited_state};
+pub(crate) use state::list_unmet_conditions;
+pub use state::{
+    RuntimeState, add_takeover_conditions, carry_state, export_state, forget_state, import_state, inherited_state,
+};

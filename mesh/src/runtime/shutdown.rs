@@ -79,11 +79,9 @@ impl DrainTracker {
         tracker.len()
     }
 
-    /// Waits for the guards that exist now. Other calls no longer count them.
-    pub(super) async fn finish_current(&self) {
-        let tracker = std::mem::take(&mut *self.tracker.lock());
-        tracker.close();
-        tracker.wait().await;
+    /// Stops counting the guards that exist now.
+    pub(super) fn abandon_current(&self) {
+        *self.tracker.lock() = TaskTracker::new();
     }
 }
 

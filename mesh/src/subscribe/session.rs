@@ -134,6 +134,7 @@ impl Subscription {
         let (publisher, views) = ViewPublisher::new(view);
         let (interest, wanted) = watch::channel(config.interest.clone());
         let (saves, to_save) = watch::channel(None);
+        super::takeover::require_current_view(views.clone(), to_save.clone());
         if let Some(path) = config.cache.clone() {
             let keep = persist_views(path, config.cache_interval, to_save, tasks.shutdown().clone());
             tasks.spawn("view-cache", ExitPolicy::StopProcess, keep);

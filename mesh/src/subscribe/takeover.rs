@@ -3,28 +3,51 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{LeaseAttachment, RegistryConnectivity};
-use crate::runtime::handover::{HANDOVER, TakeoverStatus, carry_state, inherited_state};
+use tokio::sync::watch;
 
+use super::{LeaseAttachment, RegistryConnectivity, ViewReader, persist::UnsavedCatalogView};
+use crate::{
+    model::Cursor,
+    runtime::handover::{
+        HANDOVER, TakeoverStatus, add_takeover_conditions, carry_state, inherited_state, list_unmet_conditions,
+    },
+};
+
+const CURSOR_KEY: &str = "view-cursor";
 const UNMET_KEY: &str = "unmet-conditions";
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Longer than a leader election. A registry without a quorum never responds, and gets the registration later.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Keeps a successor from serving by a saved view that lacks the old process's latest policies.
+pub(super) fn require_current_view(views: ViewReader, saves: watch::Receiver<Option<UnsavedCatalogView>>) {
+    let loaded = views.load().cursor();
+    let last_change = move || saves.borrow().as_ref().map_or(loaded, |it| it.view.cursor());
+    carry_state(CURSOR_KEY, last_change, drop);
+
+    add_takeover_conditions(move || {
+        let own = views.load().cursor();
+        let is_newer = |old: &Cursor| old.revision > own.revision || old.incarnation != own.incarnation;
+        // Any other view came from the registry.
+        let missing = inherited_state(CURSOR_KEY).filter(|old| own == loaded && is_newer(old));
+        Vec::from_iter(missing.map(|_| "routing state as recent as the old process's; check the disk".to_owned()))
+    });
+}
+
 /// The last step of a daemon's start. `pending` lists what the daemon waits for. Only a successor waits here.
 pub async fn prepare_takeover(
     attachment: &LeaseAttachment,
     contact: Arc<RegistryConnectivity>,
-    pending: impl Fn() -> Vec<&'static str> + Clone + Send + Sync + 'static,
+    pending: impl Fn() -> Vec<&'static str> + Send + 'static,
 ) {
     let registry = Arc::clone(&contact);
-    let list_unmet = move || -> Vec<String> {
+    add_takeover_conditions(move || {
         let connection = (!registry.is_connected()).then_some("a connection to the registry");
         // The lease is taken only after all else.
         let unmet = pending().into_iter().filter(|condition| *condition != "registered");
         unmet.chain(connection).map(str::to_owned).collect()
-    };
-    carry_state(UNMET_KEY, list_unmet.clone(), drop);
+    });
+    carry_state(UNMET_KEY, list_unmet_conditions, drop);
     if !HANDOVER.successor.is_triggered() {
         return;
     }
@@ -34,7 +57,7 @@ pub async fn prepare_takeover(
         let reason = "the old process has not finished starting; try again, or stop and start it";
         return report(TakeoverStatus::Failed(reason.to_owned()));
     };
-    while let Some(unmet) = list_unmet().into_iter().find(|it| !excused.contains(it)) {
+    while let Some(unmet) = list_unmet_conditions().into_iter().find(|it| !excused.contains(it)) {
         report(TakeoverStatus::WaitingFor(unmet));
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

@@ -211,7 +211,7 @@ impl Running {
         self.outbound_side.close(deadline).await;
         self.attachment.detach().await;
         self.tasks.shutdown().trigger();
-        self.tasks.join(JOIN_DEADLINE).await?;
+        self.tasks.join(handover::limit_exit_wait(JOIN_DEADLINE)).await?;
         Ok(ended.map_or(ProxyExit::Stopped(code), ProxyExit::Application))
     }
 
@@ -219,12 +219,24 @@ impl Running {
     /// application's parent can get its exit code.
     async fn finish_replaced(self, application: Option<ApplicationProcess>) -> ProxyExit {
         let (stop, tasks) = (self.shutdown.clone(), self.tasks.clone());
+        let has_application = application.is_some();
         let draining = async move {
             let drains = [&self.inbound_side.drain, &self.outbound_side.drain];
             let deadline = self.settings.current().drain.deadline;
-            handover::finish_replaced(&drains, &self.tasks, &self.shutdown, deadline).await;
+            // The application's own connections end only after the new process has stopped it.
+            let release_application = async {
+                self.shutdown.triggered().await;
+                self.inbound_side.drain.finish(deadline).await;
+                HANDOVER.drained.trigger();
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = handover::finish_replaced(&drains, &self.tasks, &self.shutdown, deadline) => {}
+                () = release_application, if has_application => {}
+            }
+
             // A failed task is logged, and no reason to end the application.
-            let _ = self.tasks.join(JOIN_DEADLINE).await;
+            let _ = self.tasks.join(handover::limit_exit_wait(JOIN_DEADLINE)).await;
             drop(self);
         };
         let waiting = async {

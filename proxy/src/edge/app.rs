@@ -133,8 +133,12 @@ async fn start_components(
         .merge(admin::config_routes(config.describe()));
     listeners.serve(routes, tasks);
 
-    let (contact, checked) = (runtime.subscription.connectivity(), health.clone());
-    prepare_takeover(&attachment, contact, move || checked.list_pending()).await;
+    let (checked, readiness) = (health.clone(), health.ready.clone());
+    handover::add_takeover_conditions(move || checked.list_broken_listeners());
+    prepare_takeover(&attachment, runtime.subscription.connectivity(), move || {
+        readiness.pending()
+    })
+    .await;
     Ok(RunningIngress {
         pages,
         state,
@@ -215,7 +219,7 @@ impl RunningIngress {
             () = tasks.shutdown().triggered() => false,
             () = HANDOVER.replaced.triggered() => {
                 handover::finish_replaced(&drains, tasks, &self.shutdown, deadline).await;
-                return Ok(tasks.join(JOIN_DEADLINE).await?);
+                return Ok(tasks.join(handover::limit_exit_wait(JOIN_DEADLINE)).await?);
             }
         };
 
@@ -231,6 +235,6 @@ impl RunningIngress {
         self.state.clients.close(deadline).await;
         self.attachment.detach().await;
         tasks.shutdown().trigger();
-        Ok(tasks.join(JOIN_DEADLINE).await?)
+        Ok(tasks.join(handover::limit_exit_wait(JOIN_DEADLINE)).await?)
     }
 }

@@ -40,19 +40,20 @@ impl EdgeHealth {
         DrainSignal::new(self.ready.clone(), move |on| is_draining.store(on, Ordering::Relaxed))
     }
 
-    /// What keeps this process from serving clients.
-    pub(super) fn list_pending(&self) -> Vec<&'static str> {
-        let has_none = |state: &&Arc<EdgeState>| self.count_serving_listeners(state, clock::wall()) == 0;
-        let listener = self
+    /// Names the listeners that cannot serve clients. Unlike a new process, a running one keeps the last valid certificates.
+    pub(super) fn list_broken_listeners(&self) -> Vec<String> {
+        let listeners = self
             .started
             .get()
-            .filter(has_none)
-            .map(|_| "a listener with its port and certificate");
-        self.ready.pending().into_iter().chain(listener).collect()
+            .map(|state| self.check_listeners(state, clock::wall()));
+        let broken = listeners.into_iter().flatten().filter(|(_, can_serve)| !can_serve);
+        broken
+            .map(|(name, _)| format!("the port and certificate of {name}"))
+            .collect()
     }
 
-    /// Counts the listeners on open ports that can serve clients. Redirects to an HTTPS listener that cannot are no use.
-    fn count_serving_listeners(&self, state: &EdgeState, now: Timestamp) -> usize {
+    /// Each listener's name, and whether it can serve clients. Redirects to an HTTPS listener that cannot are no use.
+    fn check_listeners(&self, state: &EdgeState, now: Timestamp) -> Vec<(Arc<str>, bool)> {
         let (gateway, certificates, open) = (
             state.gateway.load(),
             state.certificates.snapshot(),
@@ -65,8 +66,8 @@ impl EdgeHealth {
         };
         gateway
             .listeners()
-            .filter(|listener| open.contains(&listener.port) && can_serve(listener))
-            .count()
+            .map(|it| (Arc::clone(&it.name), open.contains(&it.port) && can_serve(it)))
+            .collect()
     }
 
     fn find_failure(&self, now: Timestamp) -> Option<&'static str> {
@@ -75,7 +76,10 @@ impl EdgeHealth {
         };
         let failure = find_health_failure(
             &self.ready.pending(),
-            self.count_serving_listeners(state, now),
+            self.check_listeners(state, now)
+                .iter()
+                .filter(|(_, can_serve)| *can_serve)
+                .count(),
             &state.runtime.views.load(),
             now,
         );

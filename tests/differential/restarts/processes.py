@@ -100,6 +100,21 @@ def check_application(site: Site) -> None:
         eventually("endpoints", site.list_states, [])
 
 
+def check_application_with_pool(site: Site) -> None:
+    """The application's idle connection through a replaced process does not delay its SIGTERM."""
+    site.start_server()
+    port = site.tunnel.port
+    client, _ = site.add_client(f'upstream = [{{listen = "127.0.0.1:{port}", service = "pay.shop", port = 81}}]')
+    client.process.stop()
+    script = f"exec 3<>/dev/tcp/127.0.0.1/{port}; echo pool is open; exec sleep 600"
+    client.process = Process(client.log, site.isthmus, "proxy", "--config", client.config, "--", "bash", "-c", script)
+    eventually("the application has connected", lambda: "pool is open\n" in client.log.read_text())
+
+    site.hot_restart(client)
+    client.process.terminate()
+    expect("exit code", client.process.wait(SETUP_TIMEOUT_SECONDS), 0)
+
+
 def is_open(port: int) -> bool:
     with socket.socket() as client:
         return client.connect_ex(("127.0.0.1", port)) == 0

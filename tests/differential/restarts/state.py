@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import select
 import signal
 import socket
 from functools import partial
@@ -104,3 +105,21 @@ def check_drain(site: Site) -> None:
         drain(daemon, "--end")
         expect(page, fetch_page(daemon.admin, page)[0], 200)
         eventually("state", site.list_states, ["ready"])
+
+
+def check_moved_registry(site: Site) -> None:
+    """A replaced process follows the registry to an address that only the new configuration has."""
+    server, registry = site.start_server(), site.regions["eu"].registry
+    site.add_client(f'upstream = [{{listen = "127.0.0.1:{site.tunnel.port}", service = "pay.shop", port = 81}}]')
+    session = site.tunnel.connect()
+    site.tunnel.post(session)
+
+    address = f"127.0.0.1:{allocate_port()}"
+    edit_config(registry, f'listen.api = "{address}"')
+    site.restart(registry)
+    registry.process.wait_for_page(registry.admin)
+    edit_config(server, f'registry = ["{address}"]')
+    site.hot_restart(server)
+
+    site.cli("eu", "--registry", address, "revoke", "account", "shop/web")
+    eventually("the session is closed", lambda: any(select.select([session.sock], [], [], 0)))

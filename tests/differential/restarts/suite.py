@@ -5,7 +5,7 @@ from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.edge.lab import define_hosts
-from differential.restarts import processes, state, systemd, under_load
+from differential.restarts import last_good, logs, processes, state, systemd, under_load
 from differential.restarts.site import Site
 
 
@@ -14,6 +14,11 @@ def build_groups(upgrades: int) -> Groups[Site]:
         "default": {
             "upgrades": partial(under_load.check_upgrades, count=upgrades),
             "stops": under_load.check_stops,
+            "late-request": under_load.check_late_request,
+            "application-pool": processes.check_application_with_pool,
+            "full-log": logs.check_full_disk,
+            "stalled-log": logs.check_stalled_reader,
+            "moved-registry": state.check_moved_registry,
             "maintenance": state.check_maintenance,
             "failures": processes.check_failures,
             "reconfiguration": state.check_reconfiguration,
@@ -26,7 +31,13 @@ def build_groups(upgrades: int) -> Groups[Site]:
             "local-apis": state.check_local_apis,
             "kill": processes.check_kill,
         },
-        "timeouts": {"never-ready": processes.check_never_ready, "hang": processes.check_hang},
+        "timeouts": {
+            "never-ready": processes.check_never_ready,
+            "hang": processes.check_hang,
+            "unsaved-policy": last_good.check_unsaved_policy,
+            "damaged-certificate": last_good.check_damaged_certificate,
+            "unreachable-issuer": last_good.check_unreachable_issuer,
+        },
         "systemd": {"units": systemd.check_units},
     }
 

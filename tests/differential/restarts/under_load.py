@@ -2,6 +2,7 @@
 
 import signal
 import socket
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 
@@ -104,3 +105,19 @@ def check_stop_after_upgrades(site: Site) -> None:
     site.hot_restart(server)
     stop_with_stream(site, server, entry, stream)
     eventually("endpoints", site.list_states, [])
+
+
+def check_late_request(site: Site) -> None:
+    """A request that arrives during a stop gets the rest of the deadline."""
+    site.start_server()
+    client, entry = site.add_client()
+    first = OpenStream(entry)
+    client.process.terminate()
+    eventually("/ready", lambda: fetch_page(client.admin, "/ready")[0], 503)
+    second = OpenStream(entry)
+    first.finish()
+
+    time.sleep(4)
+    entry.post_once()
+    second.finish()
+    expect("exit code", client.process.wait(SETUP_TIMEOUT_SECONDS), 0)

@@ -37,6 +37,8 @@ pub(super) enum HandoverMessage {
     Serving,
     /// To the serving process: all earlier ones have finished.
     Alone,
+    /// From a replaced process: a stop need not wait for it.
+    Drained,
 }
 
 pub(super) struct HandoverChannel(pub(super) UnixStream);

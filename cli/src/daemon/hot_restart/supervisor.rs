@@ -2,11 +2,12 @@
 
 use std::{env, future::pending, io, os::fd::AsFd, process::ExitStatus, time::Duration};
 
-use futures_util::future::{OptionFuture, join, join_all};
-use mesh::runtime::{
-    Shutdown,
-    handover::{HANDOVER, TakeoverStatus},
+use futures_util::{
+    StreamExt,
+    future::{LocalBoxFuture, OptionFuture, join_all},
+    stream::FuturesUnordered,
 };
+use mesh::runtime::{Shutdown, handover::TakeoverStatus};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::{Child, Command},
@@ -36,8 +37,8 @@ pub(super) struct WorkerSupervisor<'a> {
     channel: HandoverChannel,
     /// Oldest first.
     replaced: Vec<Child>,
-    /// Whether the serving process knows that no other has connections.
-    is_alone: bool,
+    /// One for each replaced process that has connections.
+    draining: FuturesUnordered<LocalBoxFuture<'static, ()>>,
     stop: &'a Shutdown,
 }
 
@@ -47,7 +48,7 @@ impl<'a> WorkerSupervisor<'a> {
             serving: None,
             channel,
             replaced: Vec::new(),
-            is_alone: true,
+            draining: FuturesUnordered::new(),
             stop,
         }
     }
@@ -60,6 +61,7 @@ impl<'a> WorkerSupervisor<'a> {
         };
         let (mut hangup, mut is_stopping) = (signal(SignalKind::hangup())?, false);
         let status: ExitStatus = loop {
+            let has_replaced = !self.replaced.is_empty();
             let exits = join_all(self.replaced.iter_mut().map(Child::wait));
             tokio::select! {
                 Some(status) = OptionFuture::from(self.serving.as_mut().map(Child::wait)) => break status?,
@@ -72,8 +74,8 @@ impl<'a> WorkerSupervisor<'a> {
                     is_stopping = true;
                     send_signal(self.replaced.iter().chain(&self.serving), Signal::TERM);
                 }
-                _ = join(exits, HANDOVER.drained.triggered()), if !self.is_alone => {
-                    self.is_alone = true;
+                _ = exits, if has_replaced => self.replaced.clear(),
+                Some(()) = self.draining.next() => if self.draining.is_empty() {
                     // If the process has exited, the next round finds that.
                     let _ = self.channel.send(HandoverMessage::Alone, None).await;
                 }
@@ -160,7 +162,9 @@ impl<'a> WorkerSupervisor<'a> {
         let pid = child.id().unwrap_or_default();
         info!(pid, "a new process has taken over");
 
-        (self.channel, self.is_alone) = (channel, false);
+        let mut old = std::mem::replace(&mut self.channel, channel);
+        // It sends only `Drained`, and an exit means the same.
+        self.draining.push(Box::pin(async move { drop(old.receive().await) }));
         self.replaced.retain(|child| child.id().is_some());
         self.replaced.extend(self.serving.replace(child));
         if self.replaced.len() > REPLACED_MAX {

@@ -84,7 +84,7 @@ async fn receive_handover(channel: &mut HandoverChannel) -> io::Result<()> {
 }
 
 pub(super) async fn follow_supervisor(mut channel: HandoverChannel) {
-    while let Ok(received) = channel.receive().await {
+    while let Some(Ok(received)) = HANDOVER.drained.run_until_triggered(channel.receive()).await {
         match received {
             (HandoverMessage::Alone, _) => HANDOVER.alone.trigger(),
             (request, Some(successor)) => {
@@ -95,6 +95,8 @@ pub(super) async fn follow_supervisor(mut channel: HandoverChannel) {
             _ => warn!("cannot reach the new process; raise the limit of open files"),
         }
     }
+    // Fails only if the supervisor has exited.
+    let _ = channel.send(HandoverMessage::Drained, None).await;
 }
 
 async fn send_handover(request: HandoverMessage, successor: OwnedFd) -> io::Result<()> {

@@ -17,8 +17,11 @@ const REPLACED_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 const STOPPING_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a connection that reaches a leaving process is used as usual.
 const LATE_CONNECTION_AGE: Duration = Duration::from_secs(1);
-/// How long the last connections may take after a lingering stop has closed the ports.
+/// The least time that the last connections get after a lingering stop has closed the ports.
 const CLOSED_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Enough to save the view and send the last spans.
+const OVERDUE_EXIT_WAIT: Duration = Duration::from_millis(250);
 
 /// Waits until an HTTP connection should take no more requests: at `stop`, or because this process is leaving.
 pub async fn wait_until_retired(stop: &Shutdown) {
@@ -45,7 +48,7 @@ pub async fn wait_until_unused(stop: &Shutdown) {
     wait_for_last_request().await;
 }
 
-/// Drains with the ports open, until only short connections come and go, or until `deadline`. Returns how long the rest
+/// Drains with the ports open, until there is no connection, or until `deadline`. Returns how long the rest
 /// may take once the caller has closed the ports. Without hot restarts, returns `deadline` at once.
 pub async fn linger(drains: &[&DrainTracker], deadline: Duration) -> Duration {
     let Some(before_closing) = HANDOVER.before_closing.get() else {
@@ -54,22 +57,32 @@ pub async fn linger(drains: &[&DrainTracker], deadline: Duration) -> Duration {
     HANDOVER.stopping.trigger();
     HANDOVER.leaving.trigger();
 
-    let rounds = async {
-        loop {
-            let began = clock::now();
-            let open = join_all(drains.iter().map(|drain| drain.finish_current()));
-            join(open, HANDOVER.wait_as_successor(&HANDOVER.alone)).await;
-            if began.elapsed() < CLOSED_DEADLINE {
-                break;
-            }
+    let (began, grace) = (clock::now(), deadline.min(CLOSED_DEADLINE));
+    let idle = async {
+        HANDOVER.wait_as_successor(&HANDOVER.alone).await;
+        while let Some(busy) = drains.iter().find(|drain| drain.count() > 0) {
+            busy.finish(REPLACED_DEADLINE).await;
         }
     };
-    if timeout(deadline, rounds).await.is_err() {
+    if timeout(deadline - grace, idle).await.is_err() {
+        // These get until the deadline. Waiting for them any longer would keep the ports closed.
+        drains.iter().for_each(|drain| drain.abandon_current());
+        HANDOVER.overdue.trigger();
+        sleep(grace).await;
         info!("drain deadline reached: open connections closed");
     }
 
     before_closing();
-    deadline.min(CLOSED_DEADLINE)
+    deadline.saturating_sub(began.elapsed()).max(grace)
+}
+
+/// How long to wait for tasks to exit. Those of abandoned connections never do, and the ports are closed meanwhile.
+pub fn limit_exit_wait(usual: Duration) -> Duration {
+    if HANDOVER.overdue.is_triggered() {
+        OVERDUE_EXIT_WAIT
+    } else {
+        usual
+    }
 }
 
 /// Waits for the connections of a replaced process, at most until `deadline` after `stop`. Then stops `tasks`.
@@ -88,7 +101,9 @@ pub async fn finish_replaced(drains: &[&DrainTracker], tasks: &TaskSupervisor, s
         );
         if stop.run_until_triggered(all).await.is_none() {
             HANDOVER.stopping.trigger();
-            finish(deadline).await;
+            if finish(deadline).await.into_iter().any(|left| left > 0) {
+                HANDOVER.overdue.trigger();
+            }
         }
     };
     tasks.shutdown().run_until_triggered(Box::pin(draining)).await;

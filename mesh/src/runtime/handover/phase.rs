@@ -41,9 +41,11 @@ pub struct HandoverPhases {
     /// Another process has the sockets, the lease and the files.
     pub replaced: Shutdown,
     pub(super) stopping: Shutdown,
+    /// Connections have outlasted the drain deadline.
+    pub(super) overdue: Shutdown,
     /// Replaced or stopping, so clients should reconnect.
     pub(super) leaving: Shutdown,
-    /// Replaced, and without connections.
+    /// Replaced, and without connections that a stop must wait for.
     pub drained: Shutdown,
     /// DNS queries and API connections. A replaced process waits for them, but a stopping one does not.
     pub local_clients: DrainTracker,

@@ -9,6 +9,8 @@ use super::phase::HANDOVER;
 
 pub type RuntimeState = std::collections::BTreeMap<String, Value>;
 
+type ConditionSource = Box<dyn Fn() -> Vec<String> + Send>;
+
 struct CarriedValue {
     key: &'static str,
     export: Box<dyn Fn() -> Value + Send>,
@@ -17,6 +19,7 @@ struct CarriedValue {
 
 /// Held while the callbacks run, so they must not call [`carry_state`].
 static CARRIED: Mutex<Vec<CarriedValue>> = Mutex::new(Vec::new());
+static CONDITIONS: Mutex<Vec<ConditionSource>> = Mutex::new(Vec::new());
 static INHERITED: Mutex<RuntimeState> = Mutex::new(RuntimeState::new());
 
 /// Carries a value over hot restarts. A successor calls `set` now, and with the final value just before it serves.
@@ -31,6 +34,18 @@ pub fn carry_state<T: Serialize + DeserializeOwned>(
         import();
         CARRIED.lock().push(CarriedValue { key, export, import });
     }
+}
+
+/// Adds to what a successor must have before it serves, unless its predecessor lacks the same. `list_unmet` names what is
+/// missing now.
+pub fn add_takeover_conditions(list_unmet: impl Fn() -> Vec<String> + Send + 'static) {
+    if HANDOVER.is_enabled() {
+        CONDITIONS.lock().push(Box::new(list_unmet));
+    }
+}
+
+pub(crate) fn list_unmet_conditions() -> Vec<String> {
+    CONDITIONS.lock().iter().flat_map(|list_unmet| list_unmet()).collect()
 }
 
 /// The predecessor's value for `key`.
@@ -54,4 +69,5 @@ pub fn import_state(state: RuntimeState) {
 /// Releases what the callbacks hold.
 pub fn forget_state() {
     CARRIED.lock().clear();
+    CONDITIONS.lock().clear();
 }

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, Method, Uri, header, request};
-use mesh::runtime::ExponentialBackoff;
 use mesh::{
     identity::jwt::{JwtError, KeySet},
     net::{
@@ -17,7 +16,7 @@ use mesh::{
     },
     route::AuthServiceEgress,
     rules::access::{JwksSource, JwtClaims, JwtRequirement, JwtRule, header_names_collide},
-    runtime::{ExitPolicy, TaskSupervisor, clock},
+    runtime::{ExitPolicy, ExponentialBackoff, TaskSupervisor, clock, handover::add_takeover_conditions},
 };
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -34,9 +33,25 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Verifies JWTs, caching the keys of this workload's issuers.
-#[derive(Default)]
 pub(super) struct JwtAuthenticator {
-    sets: Mutex<BTreeMap<JwksSource, Arc<JwksCacheEntry>>>,
+    sets: Arc<Mutex<BTreeMap<JwksSource, Arc<JwksCacheEntry>>>>,
+}
+
+impl Default for JwtAuthenticator {
+    fn default() -> Self {
+        let authenticator = Self { sets: Arc::default() };
+        let sets = Arc::clone(&authenticator.sets);
+        add_takeover_conditions(move || {
+            let sets = sets.lock();
+            let missing = sets.iter().filter(|(_, slot)| slot.current.borrow().is_none());
+            let describe = |source: &JwksSource| {
+                let (JwksSource::Given(origin) | JwksSource::At(origin) | JwksSource::Discovered(origin)) = source;
+                format!("the JWT keys of {origin}")
+            };
+            missing.map(|(source, _)| describe(source)).collect()
+        });
+        authenticator
+    }
 }
 
 struct JwksCacheEntry {
