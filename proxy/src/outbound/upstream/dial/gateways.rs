@@ -18,6 +18,8 @@ use super::{HandshakeError, TrackedGateway, UpstreamDialer, UpstreamEndpoint, Up
 
 /// The attempts that start together. A round-robin load balancer sends a pair to two different gateways.
 const ROUNDS: [usize; 5] = [1, 2, 2, 2, 2];
+/// Gateways that shed load close connections too, so where all rounds have failed, later connections get fewer.
+const ROUNDS_AFTER_FAILURE: usize = 2;
 /// After this many unreachable gateways, another endpoint is more promising than another gateway.
 const UNREACHABLE_MAX: usize = 2;
 
@@ -31,7 +33,12 @@ impl UpstreamDialer {
         alpn: Alpn,
     ) -> Result<UpstreamTlsConnection, HandshakeError> {
         let gateways = &upstream.gateways[..];
-        let mut rounds = ROUNDS.into_iter();
+        let count = if upstream.is_ejected() {
+            ROUNDS_AFTER_FAILURE
+        } else {
+            ROUNDS.len()
+        };
+        let mut rounds = ROUNDS.into_iter().take(count);
         let mut attempts = FuturesUnordered::new();
         let (mut tried, mut unreachable) = (Vec::new(), BTreeSet::new());
 
