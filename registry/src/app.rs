@@ -203,6 +203,7 @@ async fn assemble_node(
         federation,
         history,
         duplicate_ids: DuplicateIdDetector::default(),
+        lost_clients: Arc::default(),
         traffic: TrafficStore::load(&config.data_dir, wall),
         loads: Default::default(),
         lockouts: Default::default(),

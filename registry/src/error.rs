@@ -120,6 +120,8 @@ pub(crate) enum RegistryApiError {
     Stopping,
     #[error("this node cannot reach a majority of the registry's nodes; use another one")]
     CutOff,
+    #[error("the restore has not reached the peers yet; try again in a minute")]
+    Restoring,
     /// This node's copy of the Kubernetes pods is stale, and another node's is not.
     #[error("this node cannot watch the cluster's pods; use another one")]
     StalePods,
@@ -203,7 +205,9 @@ impl RegistryApiError {
             Self::Oidc(_) | Self::Revoked(_) => (Code::PermissionDenied, Never),
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),
-            Self::Stopping | Self::CutOff | Self::StalePods | Self::Empty => (Code::Unavailable, Later),
+            Self::Stopping | Self::CutOff | Self::Restoring | Self::StalePods | Self::Empty => {
+                (Code::Unavailable, Later)
+            }
             Self::Authority(_) | Self::Unexpected => (Code::Internal, Never),
         }
     }

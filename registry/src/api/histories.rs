@@ -76,7 +76,13 @@ async fn respond_to_peer(
             .record_copy(format!("another registry of region {region} was started at {from}"));
     }
 
-    let silence = context.now().since(link.heard_at.unwrap_or_default());
+    // A new leader has heard nothing yet, and may be about to.
+    let recorded = state.region_statuses().find(|it| it.region == peer.record.region);
+    let recorded = recorded.filter(|it| !it.connected).map(|it| it.heard_at);
+    let Some(heard_at) = link.heard_at.or(recorded) else {
+        return Ok(HistoryCard::default());
+    };
+    let silence = context.now().since(heard_at);
     let silence = if link.connected {
         silence
     } else {

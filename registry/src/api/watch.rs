@@ -3,6 +3,7 @@
 //! The service is handwritten instead of generated, because updates are encoded once and shared between subscribers.
 
 mod readers;
+mod rollback;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -68,6 +69,7 @@ pub struct WatchService {
     snapshot_limiter: LargeResponseLimiter,
     readers: Arc<SlowReaderMonitor>,
     replica: Option<RaftReplica>,
+    rollback: Option<Arc<rollback::RollbackDetector>>,
 }
 
 impl WatchService {
@@ -83,6 +85,7 @@ impl WatchService {
         Self {
             readers: SlowReaderMonitor::spawn(Arc::clone(&hub), &tasks, slow_max),
             replica: None,
+            rollback: None,
             hub,
             tasks,
             snapshot_limiter: LargeResponseLimiter::default(),
@@ -90,6 +93,8 @@ impl WatchService {
     }
 
     pub(crate) fn with_replica(mut self, replica: RaftReplica) -> Self {
+        let is_alone = replica.nodes().len() == 1;
+        self.rollback = is_alone.then(|| Arc::new(rollback::RollbackDetector::new(replica.position().revision)));
         self.replica = Some(replica);
         self
     }
@@ -106,6 +111,17 @@ impl WatchService {
             ));
         }
         Ok(())
+    }
+
+    fn discard_lost_cursor(&self, subscriber: &str, held: Option<Cursor>) -> Option<Cursor> {
+        let is_alone = self
+            .replica
+            .as_ref()
+            .is_some_and(|it| it.other_nodes().next().is_none());
+        match self.rollback.as_ref().filter(|_| is_alone) {
+            Some(rollback) if !rollback.may_resume(subscriber, held.unwrap_or_default().revision) => None,
+            _ => held,
+        }
     }
 
     async fn subscribe(&self, request: Request<Streaming<pb::WatchRequest>>) -> Result<WatchResponseBody, Status> {
@@ -157,7 +173,11 @@ impl WatchService {
         }
         // Older proxies always get a snapshot: another node may have filtered or rewritten their view differently,
         // which a delta would not correct.
-        let held = start.held.map(Into::into).filter(|_| release == ClientVersion::Current);
+        let held = start
+            .held
+            .map(Cursor::from)
+            .filter(|_| release == ClientVersion::Current);
+        let held = self.discard_lost_cursor(&start.subscriber, held);
         let is_sidecar = role.is_none() && start.subscriber.starts_with("proxy/");
         let account = caller.as_ref().and_then(|caller| caller.id.as_ref()?.workload());
         let send_permits = self.snapshot_limiter.for_caller(caller.and_then(|caller| caller.id));

@@ -82,7 +82,7 @@ impl BoundListeners {
             dns,
         };
         let joins = Arc::new(NodeJoinHandler(Arc::clone(context)));
-        let leases = ingest::LocalLeases::default();
+        let leases = ingest::LocalLeases::reporting_to(Arc::clone(&context.lost_clients));
         let agents = AgentStreams::new(Arc::clone(context), leases.clone());
         let grpc = |name, listener, routes, load: Arc<dyn grpc::ServerLoad>| {
             let limits = context.config.limits;

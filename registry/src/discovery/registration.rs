@@ -3,6 +3,8 @@
 
 pub(crate) mod admit;
 pub(crate) mod duplicate_id;
+mod lost_clients;
 
 pub(crate) use admit::{RegistrationError, RegistrationValidator, WorkloadLimits};
 pub(crate) use duplicate_id::DuplicateIdDetector;
+pub(crate) use lost_clients::LostClients;

@@ -73,7 +73,7 @@ impl PeerDialer for GrpcPeerDialer {
     ) -> BoxFuture<'static, Result<PeerMessageStream, PeerDialError>> {
         let credentials = ClientCredentials::from(self.0.clone());
         let state = self.1.state();
-        let may_be_copy = self.1.gate.is_muted() || !state.own_history().has_taken_over();
+        let may_be_copy = self.1.gate.is_muted() || state.is_unclaimed_restore();
         let request = request_with_header(
             ReceiverStream::new(out),
             HISTORY_HEADER,

@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 use crate::{
     config::Config,
-    discovery::registration::DuplicateIdDetector,
+    discovery::registration::{DuplicateIdDetector, LostClients},
     error::RegistryApiError,
     federation::{self, FederationHandle},
     identity::{authority::PodAuthenticator, pod_directory::PodDirectory},
@@ -59,6 +59,7 @@ pub(crate) struct NodeContext {
     pub(crate) history: Arc<HistoryMonitor>,
     pub(crate) metrics: RegistryMetrics,
     pub(crate) duplicate_ids: DuplicateIdDetector,
+    pub(crate) lost_clients: Arc<LostClients>,
     pub(crate) traffic: TrafficStore,
     pub(crate) loads: LoadStore,
     pub(crate) lockouts: LockoutTable,

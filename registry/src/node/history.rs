@@ -131,7 +131,11 @@ impl HistoryMonitor {
         let has_leader = self.replica.position().age.is_some_and(|age| age < HEARD_WITHIN);
         HistoryCard {
             incarnation: state.incarnation().0,
-            replaced: history.replaced().map(|it| it.0).collect(),
+            replaced: history
+                .replaced()
+                .filter(|_| !state.is_unclaimed_restore())
+                .map(|it| it.0)
+                .collect(),
             node: self.node.0,
             process: self.process,
             api_address: self.address.clone(),

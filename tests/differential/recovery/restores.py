@@ -5,9 +5,10 @@ import signal
 import time
 from pathlib import Path
 
-from differential.checks import eventually, expect, expect_refusal, list_findings
-from differential.mesh import run_program
-from differential.recovery.fleet import DAY, HOUR, Fleet, data_dir
+from differential.checks import call, eventually, expect, expect_refusal, list_findings
+from differential.edge.objects import build_object
+from differential.mesh import Service, run_program, try_program
+from differential.recovery.fleet import DAY, HOUR, Fleet, data_dir, group_id
 from differential.recovery.restore_lab import RestoreLab, api_address, expect_exit, move_node, read_config
 
 # Proxies and peers dial again within 5 s.
@@ -61,6 +62,66 @@ def check_copy(fleet: Fleet, advertises_original: bool) -> None:
         fleet.turn_on(node)
         fleet.expect_ready("after its restart", node)
         lab.expect_recovered()
+
+
+def check_rehearsal(fleet: Fleet) -> None:
+    """The copy is promoted behind a firewall, which is lifted later."""
+    lab = RestoreLab(fleet)
+    lab.outdate_snapshot()
+    copy = lab.add_spare(fleet.nodes[0])
+    on_copy, table = ("--registry", api_address(copy)), "inet rehearsal"
+    rule = f"meta skgid {group_id(copy.name)} tcp flags syn / syn,ack drop"
+    with lab.without_failures():
+        run_program("nft", f"table {table} {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}")
+        lab.restore(copy)
+        fleet.cli("eu", *on_copy, "registry", "promote")
+        eventually("the copy has taken over", lambda: "to: Importing" in copy.log.read_text())
+
+        run_program("nft", f"delete table {table}")
+        lab.expect_finding("eu", "restore-pending", "standby", *on_copy)
+        lab.expect_finding("eu", "registry-copy", api_address(copy))
+        lab.expect_recovered()
+
+
+def check_withdrawn_grant(fleet: Fleet) -> None:
+    """A machine that was off still has its receipt."""
+    lab = RestoreLab(fleet)
+    store = fleet.add_machine("store", services=[Service("cart", 80, fleet.application.port)])
+    fleet.turn_off(store, *fleet.nodes)
+    lab.restore(fleet.nodes[0])
+    lab.expect_recovered()
+
+    fleet.turn_on(store)
+    eventually("the registry refuses it", lambda: "may not serve cart.shop" in store.log.read_text())
+    assert "cart" not in fleet.cli("eu", "accounts")
+
+
+def check_only_node_goes_back(fleet: Fleet) -> None:
+    """The node reuses the revisions that it has lost before the proxy returns."""
+    fleet.start()
+    node, older = fleet.nodes[0], fleet.directory / "older"
+    fleet.turn_off(node)
+    shutil.copytree(data_dir(node), older)
+    fleet.turn_on(node)
+    fleet.expect_service("after the copy")
+    for _ in range(5):
+        fleet.expect_new_rules("before the rollback")
+
+    fleet.pay.process.send_signal(signal.SIGSTOP)
+    fleet.turn_off(node)
+    shutil.rmtree(data_dir(node))
+    older.rename(data_dir(node))
+    fleet.turn_on(node)
+    fleet.expect_ready("from the older disk", node)
+    route = {"hosts": ["pay"], "http": [{"route": [{"destination": {"host": "pay"}}]}]}
+    fleet.apply("eu", [build_object("networking.istio.io/v1", "VirtualService", "pay", route)])
+    fleet.apply("eu", [build_object("security.istio.io/v1", "AuthorizationPolicy", "pay", {})])
+    for number in range(30):
+        fleet.export("eu", f"other-{number}.shop")
+
+    fleet.pay.process.send_signal(signal.SIGCONT)
+    client = fleet.add_machine("client")
+    eventually("a path that only the lost policy allows", lambda: call(client, "http://pay.shop/direct")[0], 403)
 
 
 def check_clone(fleet: Fleet, nodes: int) -> None:
@@ -150,9 +211,9 @@ def check_readmit(fleet: Fleet) -> None:
     fleet.turn_off(*fleet.nodes)
     fleet.advance(3 * DAY)
     lab.restore(fleet.nodes[0])
+    expect_refusal(lambda: fleet.cli("eu", "registry", "readmit"), "isthmus revoke workload eu-stolen")
     lab.expect_finding("eu", "machine-locked-out", "isthmus registry readmit")
     lab.expect_finding("eu", "revocation-not-enforced", "eu-stolen")
-    expect_refusal(lambda: fleet.cli("eu", "registry", "readmit"), "isthmus revoke workload eu-stolen")
 
     fleet.query("eu", "revoke", "workload", "eu-stolen", "--force")
     assert "cannot know what was revoked" in fleet.cli("eu", "registry", "readmit")
@@ -175,6 +236,7 @@ def expect_followed(lab: RestoreLab) -> None:
     environment = fleet.cli_environment("eu")
     del environment["ISTHMUS_REGISTRY"]
     run_program(fleet.isthmus, "status", env=environment)
+    assert "registry at" not in try_program(fleet.isthmus, "doctor", env=environment).stdout
     expect("findings", list_findings(fleet, "restore-pending") + list_findings(fleet, "registry-moved"), [])
 
 

@@ -63,6 +63,7 @@ GROUPS: Groups[Fleet] = {
     "time": {
         "years-wrong": partial(clocks.check_years_wrong, nodes=1),
         "years-wrong-of-three": partial(clocks.check_years_wrong, nodes=3),
+        "fast-registry": clocks.check_fast_registry,
         "year": clocks.check_year,
         "off": partial(clocks.check_off, nodes=3, periods=[2 * HOUR, 64 * HOUR, 14 * DAY]),
         "peer-off": clocks.check_peer_off,
@@ -75,6 +76,9 @@ GROUPS: Groups[Fleet] = {
     "restores": {
         "copy": partial(restores.check_copy, advertises_original=False),
         "copy-same-config": partial(restores.check_copy, advertises_original=True),
+        "rehearsal": restores.check_rehearsal,
+        "withdrawn-grant": restores.check_withdrawn_grant,
+        "only-node-goes-back": restores.check_only_node_goes_back,
         "clone": partial(restores.check_clone, nodes=1),
         "clone-of-three": partial(restores.check_clone, nodes=3),
         "lost-nodes-return": restores.check_lost_nodes_return,

@@ -1,5 +1,7 @@
 //! Admin calls that bring a region back after a restore or a move.
 
+use std::time::Duration;
+
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
@@ -7,8 +9,11 @@ use crate::{
     config::check_host_port,
     error::{RegistryApiError, check_parsed_field},
     node::context::ApiResult,
-    store::catalog::{CatalogCommand, CommandRejection, HistoryChange},
+    store::catalog::{CatalogCommand, CommandRejection, HistoryChange, RestoreStage},
 };
+
+/// A peer reports lost revocations in the first digest after its import, and sends one every second.
+const PEER_REPORT_WAIT: Duration = Duration::from_secs(3);
 
 impl AdminHandler {
     pub(crate) async fn promote_registry(&self, _: pb::PromoteRegistryRequest) -> ApiResult<pb::Committed> {
@@ -27,6 +32,23 @@ impl AdminHandler {
     }
 
     pub(crate) async fn readmit_machines(&self, _: pb::ReadmitMachinesRequest) -> ApiResult<pb::Committed> {
+        // Peers report the revocations that the snapshot lacks only once the restore has taken over.
+        let state = self.latest_state().await?;
+        match state.peers().next().map(|_| state.own_history().stage) {
+            None => {}
+            Some(RestoreStage::Current) => tokio::time::sleep(PEER_REPORT_WAIT).await,
+            Some(RestoreStage::Standby) => {
+                let text = "this registry is on standby; first run: isthmus registry promote";
+                return Err(CommandRejection::Conflict(text.to_owned()).into());
+            }
+            Some(stage) => {
+                if stage == RestoreStage::Unconfirmed {
+                    self.promote_registry(pb::PromoteRegistryRequest {}).await?;
+                }
+                return Err(RegistryApiError::Restoring);
+            }
+        }
+
         let gaps = self.list_revocations(pb::ReadOptions::default()).await?.gaps;
         if let Some(lost) = gaps.iter().find(|gap| gap.cause == "lost") {
             let text = format!("{} {}; first run: {}", lost.who, lost.what, lost.next);

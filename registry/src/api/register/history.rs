@@ -11,7 +11,7 @@ use crate::{
     api::grant_receipt::{find_lost_grant, issue_receipt},
     node::context::NodeContext,
     store::{
-        catalog::{AccountGrant, CatalogCommand, HistoryChange, WorkloadAccount},
+        catalog::{AccountGrant, CatalogCommand, HistoryChange, RestoreStage, WorkloadAccount},
         watch::{WatchHub, gate},
     },
 };
@@ -45,7 +45,10 @@ impl LeaseStreamGuard {
             && let Some((namespace, name)) = caller.and_then(|it| it.id.as_ref()?.workload())
         {
             let account = WorkloadAccount { namespace, name };
-            if let Some(grant) = find_lost_grant(&state, &account, shown.to_str().unwrap_or_default()) {
+            // A later receipt could undo what an operator has checked since.
+            if state.own_history().stage < RestoreStage::Current
+                && let Some(grant) = find_lost_grant(&state, &account, shown.to_str().unwrap_or_default())
+            {
                 info!(target: "audit", %account, ?grant, "recovering a grant from after the snapshot");
                 let change = HistoryChange::Regrant {
                     account: account.clone(),
@@ -69,7 +72,7 @@ impl LeaseStreamGuard {
         Ok((guard, metadata))
     }
 
-    /// Only a new definition can depend on a newer grant, so a change of grant does not reconnect all its workloads.
+    /// Only a new definition can depend on a newer grant, so a grant that grows does not reconnect all its workloads.
     pub(super) fn may_send(&mut self, reply: &AgentReply) -> bool {
         let state = self.hub.state();
         self.has_new_definition |= matches!(reply.kind, Some(Kind::Attached(_)));
@@ -78,12 +81,15 @@ impl LeaseStreamGuard {
             && self.predates_takeover
             && state.own_history().has_taken_over()
             && fastrand::usize(..=state.lease_count()) < REOPENED_MAX;
-        let needs_receipt = is_heartbeat
-            && std::mem::take(&mut self.has_new_definition)
-            && self
-                .receipt
-                .as_ref()
-                .is_some_and(|(account, grant)| state.account_grant(account) != *grant);
+        let is_redefined = is_heartbeat && std::mem::take(&mut self.has_new_definition);
+        let needs_receipt = self
+            .receipt
+            .as_ref()
+            .filter(|_| is_heartbeat)
+            .is_some_and(|(account, shown)| {
+                let grant = state.account_grant(account);
+                grant != *shown && (is_redefined || !shown.services.is_subset(&grant.services))
+            });
         !needs_history && !needs_receipt && gate::refuse_on_standby(&state).is_ok()
     }
 }

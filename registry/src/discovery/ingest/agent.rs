@@ -238,6 +238,7 @@ impl AgentSession {
             }
         }
         // The lease outlives the stream, until its TTL passes without a heartbeat on any node.
+        self.record_close();
         drop(permit);
         Box::pin(self.detach_if_pod_is_deleted()).await;
     }

@@ -17,7 +17,7 @@ use crate::{
     error::RegistryApiError,
     node::{context::ApiResult, environment::delayed_interval, metrics::RegistryMetrics},
     store::{
-        catalog::{CatalogCommand, CatalogState, LeaseHolderId},
+        catalog::{CatalogCommand, CatalogState, HELD_LEASE_LEVEL, LeaseHolderId},
         raft::{NodeStatus, QuorumState, RaftReplica, propose},
     },
 };
@@ -74,13 +74,18 @@ pub async fn run_lease_expiry(deps: LeaseExpiryDeps, metrics: RegistryMetrics) {
             task.orphans = OrphanedLeases::default();
             continue;
         }
+        let is_unreachable = task.deps.leases.lock().check_unreachable(ttl, now.into_std());
         let mut due = task.deps.leases.lock().take_expired(ttl, now.into_std());
         if now.saturating_duration_since(last_scan) >= SCAN_INTERVAL {
             last_scan = now;
             due.extend(task.take_expired_orphans());
+            task.deps
+                .leases
+                .lost_clients
+                .prune(&task.deps.replica.state(), now.into_std());
             task.sweep().await;
         }
-        let expiries = stream::iter(due).map(|term| task.expire_lease(term));
+        let expiries = stream::iter(due).map(|term| task.expire_lease(term, is_unreachable));
         expiries.buffer_unordered(PROPOSALS_MAX).collect::<()>().await;
         task.metrics.leases_held.set(task.deps.leases.lock().len() as f64);
     }
@@ -121,19 +126,19 @@ impl LeaseExpiryTask {
             .take_expired(list_verified_leases(&state), orphan, timeout, now)
     }
 
-    async fn expire_lease(&self, term: LeaseEpoch) {
+    async fn expire_lease(&self, term: LeaseEpoch, is_unreachable: bool) {
         let LeaseEpoch { lessee, epoch } = term.clone();
-        if self
-            .deps
-            .replica
-            .state()
-            .lease(&lessee)
-            .is_some_and(|held| held.epoch > epoch)
-        {
+        let before = self.deps.replica.state();
+        if before.lease(&lessee).is_some_and(|held| held.epoch > epoch) {
             // The agent has moved to another node.
             return self.deps.leases.forget(&term);
         }
-        match self.propose(CatalogCommand::Lapse { lessee, epoch }).await {
+
+        let command = match is_unreachable && before.level() >= HELD_LEASE_LEVEL {
+            true => CatalogCommand::HoldLease { lessee, epoch },
+            false => CatalogCommand::Lapse { lessee, epoch },
+        };
+        match self.propose(command).await {
             Ok(revision) => {
                 self.deps.leases.forget(&term);
                 self.metrics.lapses.increment(1);
@@ -141,6 +146,9 @@ impl LeaseExpiryTask {
                 let held_back = state.lease(&term.lessee).is_some_and(|held| held.epoch == term.epoch);
                 if held_back {
                     self.metrics.lapses_held_back.increment(1);
+                } else {
+                    let lost = &self.deps.leases.lost_clients;
+                    lost.record_expiry(&before, &term.lessee, clock::now().into_std());
                 }
                 info!(lessee = ?term.lessee, epoch = term.epoch, %revision, held_back, "lease lapsed");
             }

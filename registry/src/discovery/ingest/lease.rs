@@ -10,13 +10,15 @@ use std::{
 use mesh::model::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::store::catalog::LeaseHolderId;
+use crate::{discovery::registration::LostClients, store::catalog::LeaseHolderId};
 
 /// How long to wait before proposing the same expiry again.
 const REPROPOSE_AFTER: Duration = Duration::from_secs(5);
 
 /// How many times longer a lease lasts while the node is overloaded.
 const OVERLOAD_FACTOR: u32 = 12;
+/// Fewer streams can all be those of one machine that has lost power.
+const SILENT_STREAMS_MIN: usize = 3;
 
 /// Identifies one attachment of a lease: its holder and epoch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,9 +33,15 @@ pub struct LeaseEpoch {
 pub struct LocalLeases {
     /// This lock is never held across an await.
     held: Arc<Mutex<LeaseHeartbeats>>,
+    pub(super) lost_clients: Arc<LostClients>,
 }
 
 impl LocalLeases {
+    pub(crate) fn reporting_to(lost_clients: Arc<LostClients>) -> Self {
+        let held = Arc::default();
+        Self { held, lost_clients }
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, LeaseHeartbeats> {
         self.held.lock()
     }
@@ -64,6 +72,8 @@ impl LocalLeases {
 pub(crate) struct LeaseHeartbeats {
     leases: BTreeMap<LeaseHolderId, TrackedLease>,
     overloaded_at: Option<Instant>,
+    /// When all streams were last seen silent at once.
+    unreachable_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -71,6 +81,8 @@ struct TrackedLease {
     epoch: u64,
     /// The expiry timer, which restarts at each heartbeat.
     timer: ExpiryTimer,
+    /// The agent closed its stream, so its silence says nothing about the network.
+    is_closed: bool,
 }
 
 /// Decides when to propose the expiry of a lease, and when to propose it again.
@@ -88,6 +100,10 @@ impl ExpiryTimer {
         }
     }
 
+    fn is_half_over(&self, timeout: Duration, now: Instant) -> bool {
+        now.saturating_duration_since(self.started) >= timeout / 2
+    }
+
     /// Whether `timeout` has passed. Returns true at most once per `REPROPOSE_AFTER`.
     fn take_due(&mut self, timeout: Duration, now: Instant) -> bool {
         let has_passed = |since, wait| now.saturating_duration_since(since) >= wait;
@@ -103,10 +119,15 @@ impl ExpiryTimer {
 impl LeaseHeartbeats {
     pub(crate) fn renew(&mut self, term: &LeaseEpoch, now: Instant) {
         let (epoch, timer) = (term.epoch, ExpiryTimer::new(now));
+        let renewed = TrackedLease {
+            epoch,
+            timer,
+            is_closed: false,
+        };
         match self.leases.get_mut(&term.lessee) {
             Some(lease) if lease.epoch > epoch => {}
-            Some(lease) => *lease = TrackedLease { epoch, timer },
-            None => _ = self.leases.insert(term.lessee.clone(), TrackedLease { epoch, timer }),
+            Some(lease) => *lease = renewed,
+            None => _ = self.leases.insert(term.lessee.clone(), renewed),
         }
     }
 
@@ -114,6 +135,23 @@ impl LeaseHeartbeats {
         if self.leases.get(&term.lessee).is_some_and(|it| it.epoch <= term.epoch) {
             self.leases.remove(&term.lessee);
         }
+    }
+
+    /// Records the end of a stream. After a long silence, that is only a timeout.
+    pub(super) fn record_close(&mut self, term: &LeaseEpoch, ttl: Duration, now: Instant) {
+        if let Some(lease) = self.leases.get_mut(&term.lessee).filter(|it| it.epoch == term.epoch) {
+            lease.is_closed = !lease.timer.is_half_over(ttl, now);
+        }
+    }
+
+    /// Whether all streams fell silent together within the last `ttl`. The fault is then more likely this node's.
+    pub(super) fn check_unreachable(&mut self, ttl: Duration, now: Instant) -> bool {
+        let open = || self.leases.values().filter(|it| !it.is_closed);
+        if open().all(|it| it.timer.is_half_over(ttl, now)) && open().count() >= SILENT_STREAMS_MIN {
+            self.unreachable_at = Some(now);
+        }
+        self.unreachable_at
+            .is_some_and(|at| now.saturating_duration_since(at) < ttl)
     }
 
     pub(crate) fn contains(&self, lessee: &LeaseHolderId) -> bool {
@@ -237,6 +275,18 @@ mod tests {
         );
         held.forget(&build_lease_epoch("pay-1", 1));
         assert!(!held.contains(&build_lease_epoch("pay-1", 1).lessee));
+    }
+
+    #[test]
+    fn node_is_unreachable_only_if_all_its_streams_are_silent() {
+        let terms = ["a", "b", "c"].map(|name| build_lease_epoch(name, 1));
+        for (heard_after, closed_after, expected) in [(0, 10, true), (0, 1, false), (8, 20, false)] {
+            let (mut held, start) = (LeaseHeartbeats::default(), Instant::now());
+            terms.iter().for_each(|term| held.renew(term, start));
+            held.renew(&terms[0], start + Duration::from_secs(heard_after));
+            held.record_close(&terms[0], TTL, start + Duration::from_secs(closed_after));
+            assert_eq!(held.check_unreachable(TTL, start + TTL), expected);
+        }
     }
 
     #[test]

@@ -55,6 +55,10 @@ impl HistoryMonitor {
                 self.hub.gate.is_suspect.store(false, Ordering::Relaxed);
             }
 
+            if self.replica.state().is_unclaimed_restore() && history.has_taken_over() {
+                self.review_claim(history.stage, &survey).await;
+            }
+
             let mut interval = SURVEY_INTERVAL.0;
             match history.stage {
                 RestoreStage::Current => interval = (self.started.elapsed() / 100).clamp(interval, SURVEY_INTERVAL.1),
@@ -65,6 +69,25 @@ impl HistoryMonitor {
         }
     }
 
+    /// An operator also promotes the copy in a rehearsal, so only the original's machines and peers can claim a restore.
+    async fn review_claim(&self, from: RestoreStage, survey: &HistorySurvey) {
+        let is_missed = survey.rival.is_none() && survey.silence >= Some(HEARD_WITHIN);
+        if is_missed || !self.hub.gate.origins().is_empty() {
+            self.commit(HistoryChange::Claim).await;
+        } else if let Some(rival) = &survey.rival {
+            self.stand_by(from, rival).await;
+        }
+    }
+
+    async fn stand_by(&self, from: RestoreStage, rival: &str) {
+        warn!(
+            rival,
+            "this registry is a copy, and serves only operators until `isthmus registry promote`"
+        );
+        let to = RestoreStage::Standby;
+        self.commit(HistoryChange::SetStage { from, to }).await;
+    }
+
     /// `from` is the stage in which the survey began.
     async fn advance_restore(&self, from: RestoreStage, survey: HistorySurvey, progress: &mut Option<RestoreProgress>) {
         let (state, origins) = (self.replica.state(), self.hub.gate.origins());
@@ -72,16 +95,7 @@ impl HistoryMonitor {
         let yields =
             from == RestoreStage::Unconfirmed || (from == RestoreStage::Gathering && !survey.has_former_address);
         if let Some(rival) = survey.rival.filter(|_| yields) {
-            warn!(
-                rival,
-                "this registry is a copy, and serves only operators until `isthmus registry promote`"
-            );
-            return self
-                .commit(HistoryChange::SetStage {
-                    from,
-                    to: RestoreStage::Standby,
-                })
-                .await;
+            return self.stand_by(from, &rival).await;
         }
 
         // Machines and peers may come from another restore, which the snapshot does not know.

@@ -31,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const EXTERNAL_SWITCH_MARGIN: Duration = Duration::from_secs(3600);
 /// How long a root must have been due, by the monotonic clock, before it is replaced without an order. A rotation under
 /// a wrong clock cannot be undone, and a root that is due has two years left.
-const ROOT_DUE_MIN: Duration = Duration::from_secs(24 * 3600);
+const ROOT_DUE_MIN: Duration = Duration::from_secs(4 * 3600);
 
 /// The rotation inputs that are read from the catalog and peer status.
 pub(crate) struct RootRotationStatus {

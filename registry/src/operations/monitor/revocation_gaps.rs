@@ -125,6 +125,8 @@ fn list_peer_gaps(
     let lost = status
         .lost_revocations
         .iter()
+        // An older peer takes a notice for a revocation.
+        .filter(|id| !id.is_lapse_notice())
         .filter(|id| state.trust_domain().is_some_and(|own| id.belongs_to(own)) && state.revocation(id).is_none());
     let lost = lost.map(|id| RevocationGap {
         who: who.clone(),

@@ -185,6 +185,7 @@ impl BatchTransaction<'_> {
                 self.set_gateway_state(gateway, *epoch, *state)
             }
             CatalogCommand::Lapse { lessee, epoch } => self.expire_lease(lessee, *epoch),
+            CatalogCommand::HoldLease { lessee, epoch } => self.hold_lease(lessee, *epoch),
             CatalogCommand::Detach { lessee, epoch } => self.detach_lease(lessee, *epoch),
             CatalogCommand::ReleaseUnverified => self.release_unverified(),
             CatalogCommand::PutExport(export) => self.put_export(export),

@@ -208,6 +208,11 @@ pub enum CatalogCommand {
         error: String,
     },
     ChangeHistory(HistoryChange),
+    /// Like `Lapse`, from a node that hears nobody: always keeps the endpoints as unverified.
+    HoldLease {
+        lessee: LeaseHolderId,
+        epoch: u64,
+    },
 }
 
 /// A change of revocations, or of what a later revocation must know. Operators are named by the ID that would revoke them.

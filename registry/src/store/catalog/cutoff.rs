@@ -15,6 +15,8 @@ const LAPSE_PREFIX: &str = "lapse/";
 pub(crate) enum CredentialCutoff<'a> {
     /// The upgrade to [`super::CUTOFF_LEVEL`] or the last restore. Revocations from before it may be lost.
     HistoryBegan,
+    /// The original's machines or peers claimed the last restore, which ended the original's nodes.
+    RestoreClaimed,
     /// An operator set the account's grant after the last restore, which overrides all receipts.
     GrantSet(&'a WorkloadAccount),
     RevocationUndone(&'a RevocationId),
@@ -37,6 +39,7 @@ impl CatalogState {
     pub(super) fn cutoff_key(&self, cutoff: CredentialCutoff<'_>) -> String {
         match cutoff {
             CredentialCutoff::HistoryBegan => format!("history/{}", self.incarnation().0),
+            CredentialCutoff::RestoreClaimed => format!("claimed/{}", self.incarnation().0),
             CredentialCutoff::GrantSet(account) => format!("grant/{}/{account}", self.incarnation().0),
             CredentialCutoff::RevocationUndone(id) => format!("undone/{id}"),
             CredentialCutoff::TenantCreated(id) => format!("tenant/{id}"),

@@ -39,6 +39,8 @@ pub enum HistoryChange {
     },
     Promote,
     Readmit,
+    /// The original's machines or peers have shown that this restore is no rehearsal.
+    Claim,
     AddPredecessors {
         region: RegionId,
         incarnations: Vec<Incarnation>,

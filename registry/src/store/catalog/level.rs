@@ -58,6 +58,8 @@ const OIDC_LEVEL: u32 = 12;
 pub(crate) const REMOVALS_LEVEL: u32 = 13;
 /// The stages of a restore, and replaced incarnations.
 const HISTORY_LEVEL: u32 = 13;
+/// Leases that are held because their node hears nobody.
+pub(crate) const HELD_LEASE_LEVEL: u32 = 13;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.
@@ -124,6 +126,7 @@ impl CatalogCommand {
             Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => SPIFFE_LEVEL,
             Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
             Self::ChangeHistory(_) => HISTORY_LEVEL,
+            Self::HoldLease { .. } => HELD_LEASE_LEVEL,
         }
     }
 }

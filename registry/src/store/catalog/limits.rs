@@ -125,6 +125,7 @@ fn may_grow_records(state: &CatalogState, command: &CatalogCommand) -> bool {
         | CatalogCommand::SetWorkloadState { .. }
         | CatalogCommand::SetGatewayState { .. }
         | CatalogCommand::Lapse { .. }
+        | CatalogCommand::HoldLease { .. }
         | CatalogCommand::Detach { .. }
         | CatalogCommand::PutPeerStatus { .. }
         | CatalogCommand::Checkpoint(_)

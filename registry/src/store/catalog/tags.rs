@@ -59,6 +59,7 @@ tags!(CatalogCommand {
     47 => SetOidcBinding { name, spec },
     48 => PutOidcKeys { name, expected, jwks, error },
     49 => ChangeHistory(change),
+    50 => HoldLease { lessee, epoch },
 });
 
 tags!(HistoryChange {
@@ -67,6 +68,7 @@ tags!(HistoryChange {
     2 => Readmit,
     3 => AddPredecessors { region, incarnations },
     4 => Regrant { account, grant },
+    5 => Claim,
 });
 
 tags!(RestoreStage {

@@ -107,6 +107,7 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         CatalogCommand::SetWorkloadState { .. }
         | CatalogCommand::SetGatewayState { .. }
         | CatalogCommand::Lapse { .. }
+        | CatalogCommand::HoldLease { .. }
         | CatalogCommand::Detach { .. } => true,
         // With a base revision, the retry is rejected if another write intervened.
         CatalogCommand::Import { set, .. } => set.base.is_some(),

@@ -50,26 +50,26 @@ impl HistoryGate {
     /// A view of another incarnation is newer than the snapshot, so its holder keeps it until the restore is complete.
     pub(crate) fn admit_subscriber(&self, state: &CatalogState, held: Option<Incarnation>) -> Result<(), Status> {
         refuse_on_standby(state)?;
-        match held.filter(|it| it.0 != 0 && *it != state.incarnation()) {
-            Some(origin) if state.own_history().stage < RestoreStage::Current => Err(self.defer(origin)),
-            _ => Ok(()),
-        }
+        let origin = held.filter(|it| it.0 != 0 && *it != state.incarnation());
+        self.admit_from(origin, state.own_history().stage == RestoreStage::Current)
     }
 
     pub(crate) fn admit_peer(&self, state: &CatalogState) -> Result<(), Status> {
         refuse_on_standby(state)?;
         self.mark_used();
         let history = state.own_history();
-        let origin = history.predecessors.first().filter(|_| !history.has_taken_over());
-        origin.map_or(Ok(()), |origin| Err(self.defer(*origin)))
+        self.admit_from(history.predecessors.first().copied(), history.has_taken_over())
     }
 
-    fn defer(&self, origin: Incarnation) -> Status {
+    fn admit_from(&self, origin: Option<Incarnation>, is_open: bool) -> Result<(), Status> {
+        let Some(origin) = origin else { return Ok(()) };
         let mut origins = self.origins.lock();
         if origins.len() < ORIGINS_MAX {
             origins.insert(origin);
         }
-        Status::aborted("the registry was restored, and waits for its machines to register again")
+
+        let wait = || Status::aborted("the registry was restored, and waits for its machines to register again");
+        is_open.then_some(()).ok_or_else(wait)
     }
 }
 

@@ -1,16 +1,19 @@
 //! `isthmus registry snapshot verify`, `promote`, `readmit` and `readdress`.
 
-use std::{fs::File, io::BufReader, path::PathBuf};
+use std::{fs::File, io::BufReader, path::PathBuf, time::Duration};
 
+use mesh::runtime::clock;
 use proto::admin::v1::{PromoteRegistryRequest, RaftAddressList, ReadmitMachinesRequest};
 use registry::raft::inspect_snapshot;
 
 use crate::{
     cmd::{CommandContext, setup::snapshot_file::SavedSnapshot},
     connect::{self, rpc},
-    failure::{CliError, CliResult, OrFail},
+    failure::{CliError, CliExitCode, CliResult, OrFail},
 };
 
+/// Covers all stages of a restore at a new address.
+const RESTORE_WAIT: Duration = Duration::from_secs(100);
 /// The rest of a configuration for a node that never starts.
 const UNUSED_ADDRESSES: &str = "advertise = { api = 'invalid:1', raft = 'invalid:2', federation = 'invalid:3' }";
 
@@ -55,7 +58,15 @@ pub(super) async fn promote_registry(context: &CommandContext) -> CliResult {
 
 pub(super) async fn readmit_machines(context: &CommandContext) -> CliResult {
     let client = context.connect_client().await?;
-    let done = rpc!(client.readmit_machines(ReadmitMachinesRequest {})).await?;
+    let began = clock::now();
+    let done = loop {
+        match rpc!(client.readmit_machines(ReadmitMachinesRequest {})).await {
+            Err(error) if error.exit == CliExitCode::Unreachable && began.elapsed() < RESTORE_WAIT => {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            done => break done?,
+        }
+    };
     let text = "machines whose certificates expired before the restore may rejoin; running ones do so within a minute\n\
                 warning: the registry cannot know what was revoked after the snapshot, and readmits those machines too\n\
                 next: repeat those revocations with `isthmus revoke`; `isthmus revoke list` shows the ones that peers kept";

@@ -1,8 +1,8 @@
-//! Finds the proxies and gateways that report that their machine has lost their address.
+//! Finds the proxies and gateways that report that their machine has lost their address or their capture rules.
 
 use mesh::{
     model::{EndpointState, RegionId},
-    net::own_address::ADDRESS_LOST_LABEL,
+    net::own_address::{ADDRESS_LOST_LABEL, CAPTURE_LOST_LABEL},
 };
 use proto::admin::v1::NodeFinding;
 
@@ -35,4 +35,16 @@ pub(super) fn list_lost_addresses(state: &CatalogState, region: &RegionId) -> Ve
         .filter(|it| it.region == *region && it.state == EndpointState::Unhealthy)
         .map(|it| finding(format!("gateway {}", it.id), it.address.clone(), "advertise"));
     workloads.chain(gateways).collect()
+}
+
+pub(super) fn list_lost_capture_rules(state: &CatalogState) -> impl Iterator<Item = NodeFinding> {
+    let lost = state
+        .workloads()
+        .filter(|(_, it)| it.lease.labels.get(CAPTURE_LOST_LABEL).is_some());
+    lost.map(|(id, _)| NodeFinding {
+        name: "capture-lost".to_owned(),
+        is_fault: true,
+        seen: format!("the capture rules of workload {id} were removed: its traffic bypasses the proxy"),
+        next: "run `isthmus capture apply` again on its machine, or recreate its pod".to_owned(),
+    })
 }

@@ -11,6 +11,7 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
     let (mut findings, config) = (context.lockouts.list(state), &context.config);
     findings.extend(crate::operations::monitor::oidc_keys::list_oidc_findings(state));
     findings.extend(super::removed_peers::list_leftovers(state, view));
+    findings.extend(context.lost_clients.list_findings());
     findings.extend(context.history.list_findings());
     if config.serves_http_catalog && !config.listen.http.ip().is_loopback() && state.tenants().next().is_some() {
         findings.push(NodeFinding {
@@ -24,6 +25,7 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
         });
     }
     findings.extend(super::addresses::list_lost_addresses(state, &config.region));
+    findings.extend(super::addresses::list_lost_capture_rules(state));
     if context.usual_certificate_lifetime() < config.certificates.lifetime {
         findings.push(NodeFinding {
             name: "certificates-shortened".to_owned(),

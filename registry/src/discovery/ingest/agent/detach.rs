@@ -1,6 +1,6 @@
 //! Ends a lease before its TTL: when its agent asks, or when the agent is gone and Kubernetes has deleted its pod.
 
-use mesh::model::Revision;
+use mesh::{model::Revision, runtime::clock};
 use proto::registry::v1::agent_reply;
 use tracing::{debug, info};
 
@@ -20,6 +20,13 @@ impl AgentSession {
     pub(super) async fn detach(&self) -> ApiResult<agent_reply::Kind> {
         let revision = self.agents.detach(self.require_lease()?).await?;
         Ok(agent_reply::Kind::CommittedRevision(revision.0))
+    }
+
+    pub(super) fn record_close(&self) {
+        if let Some(lease) = &self.lease {
+            let (ttl, now) = (self.agents.context.config.lease.ttl, clock::now().into_std());
+            self.agents.leases.lock().record_close(lease, ttl, now);
+        }
     }
 
     /// Closes the stream, and follows its pod for one more TTL. A sidecar that was killed could not detach, and another

@@ -19,6 +19,11 @@ impl CatalogState {
         self.region().map(|own| self.history_of(own)).unwrap_or_default()
     }
 
+    /// Whether this restore may be a rehearsal, whatever its stage. It then stops no node and dials no peer.
+    pub(crate) fn is_unclaimed_restore(&self) -> bool {
+        !self.own_history().predecessors.is_empty() && self.cutoff(CredentialCutoff::RestoreClaimed).is_none()
+    }
+
     /// Records the restore in a snapshot's catalog, before that gets its new incarnation. `nodes` are the API addresses
     /// of the snapshot's members, and `address` is that of the restored node.
     pub(crate) fn begin_restore(
@@ -98,6 +103,7 @@ impl BatchTransaction<'_> {
                 record.has_new_address = false;
             }
             HistoryChange::SetStage { .. } | HistoryChange::Promote => {}
+            HistoryChange::Claim => self.set_cutoff(CredentialCutoff::RestoreClaimed, Some(self.at)),
             HistoryChange::Readmit => record.readmits = true,
             HistoryChange::AddPredecessors { incarnations, .. } => record.add_predecessors(incarnations),
             HistoryChange::Regrant { account, grant } => {

@@ -53,6 +53,13 @@ impl BatchTransaction<'_> {
         self.remove_lease(holder)
     }
 
+    pub(super) fn hold_lease(&mut self, holder: &LeaseHolderId, epoch: u64) -> CommandResult {
+        match self.is_lease_current(holder, epoch) {
+            true => self.mark_unverified(holder),
+            false => Ok(CommandReply::Done),
+        }
+    }
+
     fn is_mass_loss(&self) -> bool {
         let window = self.state.meta.lapses.iter();
         let window = window.filter(|(lapsed_at, _)| self.at.since(**lapsed_at) < MASS_LOSS_WINDOW);

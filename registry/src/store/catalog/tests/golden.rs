@@ -90,6 +90,7 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         SetWorkloadState => CatalogCommand::SetWorkloadState { workload: parse_id("pay-1"), epoch, state: EndpointState::Draining },
         SetGatewayState => CatalogCommand::SetGatewayState { gateway: parse_id("eu-gateway"), epoch, state: EndpointState::Maintenance },
         Lapse => CatalogCommand::Lapse { lessee: pay.clone(), epoch },
+        HoldLease => CatalogCommand::HoldLease { lessee: pay.clone(), epoch },
         Detach => CatalogCommand::Detach { lessee: LeaseHolderId::Gateway(parse_id("eu-gateway")), epoch },
         ReleaseUnverified => CatalogCommand::ReleaseUnverified,
         PutExport => export_command("pay.shop", build_export_audience(&["us", "ap"])),
@@ -165,6 +166,7 @@ pub(crate) fn sample_history_changes() -> Vec<(&'static str, HistoryChange)> {
         SetStage => HistoryChange::SetStage { from: RestoreStage::Gathering, to: RestoreStage::Importing },
         Promote => HistoryChange::Promote,
         Readmit => HistoryChange::Readmit,
+        Claim => HistoryChange::Claim,
         Regrant => HistoryChange::Regrant { account: parse_id("shop/blog"), grant: Default::default() },
     })
 }
