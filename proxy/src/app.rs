@@ -215,7 +215,9 @@ async fn start_components(
     tasks.spawn_until_shutdown("endpoint-ids", ExitPolicy::StopProcess, registration);
     let selection = service_selector::sync_selected_services(Arc::clone(&settings), views, reported_pod);
     tasks.spawn_until_shutdown("selected-services", ExitPolicy::Ignore, selection);
-    capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks);
+    let reported = Arc::clone(&settings);
+    let report = move |direction, is_lost| reported.set_capture_lost(direction, is_lost);
+    capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks, &report);
     drop(unmonitored);
     let reload = pages::ReloadHandler::default();
     let routes = runtime

@@ -10,7 +10,7 @@ use std::{future::pending, net::IpAddr, sync::Arc};
 
 use mesh::{
     model::{LABELS_MAX, Labels, ServiceName},
-    net::own_address::{AddressMonitor, OwnAddress},
+    net::own_address::{AddressMonitor, CAPTURE_LOST_LABEL, OwnAddress},
     subscribe::{LeaseAttachment, LeaseHolder},
 };
 use parking_lot::Mutex;
@@ -23,7 +23,10 @@ use self::{
     state::{RegistrationStatus, ReloadState},
 };
 use crate::{
-    agent::register::{self, LocalState},
+    agent::{
+        capture::CaptureDirection,
+        register::{self, LocalState},
+    },
     config::{Config, LocalService, live_pod::LivePod},
     inbound::InboundProxy,
     outbound::OutboundProxy,
@@ -138,6 +141,14 @@ impl LiveConfig {
         self.change_health(&mut self.state.lock(), |state| state.local = local);
     }
 
+    /// Tells the registry, for `isthmus doctor`.
+    pub(crate) fn set_capture_lost(&self, direction: CaptureDirection, is_lost: bool) {
+        let mut state = self.state.lock();
+        if std::mem::replace(&mut state.lost_capture[direction as usize], is_lost) != is_lost {
+            self.register(&state);
+        }
+    }
+
     /// The registered address.
     pub(crate) fn address(&self) -> IpAddr {
         let state = self.state.lock();
@@ -171,9 +182,13 @@ impl LiveConfig {
         register::apply_own_address(&mut registration, state.address);
         if let LeaseHolder::Workload(workload) = &mut registration {
             let room = LABELS_MAX.saturating_sub(workload.labels.len());
+            let lost = state
+                .lost_capture
+                .contains(&true)
+                .then(|| (CAPTURE_LOST_LABEL.to_owned(), "true".to_owned()));
             workload
                 .labels
-                .extend(state.service_state_labels().into_iter().take(room));
+                .extend(state.service_state_labels().into_iter().chain(lost).take(room));
         }
         self.targets
             .attachment

@@ -92,13 +92,14 @@ enum CaptureRuleEvidence {
     Marker,
 }
 
-/// Starts a monitor for each direction that the configuration captures.
+/// Starts a monitor for each direction that the configuration captures. `report` learns whether its rules were removed.
 pub(crate) fn spawn_capture_monitors(
     config: &Config,
     addresses: &Addresses,
     ready: &Readiness,
     metrics: &MetricsRegistry,
     tasks: &TaskSupervisor,
+    report: &(impl Fn(CaptureDirection, bool) + Clone + Send + 'static),
 ) {
     let outbound = (CaptureDirection::Outbound, config.outbound.capture, addresses.outbound);
     let inbound = (CaptureDirection::Inbound, config.inbound.capture, addresses.inbound);
@@ -112,7 +113,11 @@ pub(crate) fn spawn_capture_monitors(
             monitor.require_rules();
         }
         let marker = direction.marker_address(listener.port());
-        tasks.spawn_until_shutdown("capture-monitor", ExitPolicy::StopProcess, monitor.run(marker));
+        tasks.spawn_until_shutdown(
+            "capture-monitor",
+            ExitPolicy::StopProcess,
+            monitor.run(marker, report.clone()),
+        );
     }
 }
 
@@ -159,7 +164,7 @@ impl CaptureMonitor {
         self.unready = Some(self.ready.hold(REQUIRED_RULES));
     }
 
-    async fn run(mut self, marker: Ipv4Addr) {
+    async fn run(mut self, marker: Ipv4Addr, report: impl Fn(CaptureDirection, bool)) {
         let started = clock::now();
         loop {
             let probed = tokio::time::timeout(PROBE_TIMEOUT, probe_capture_rules(marker)).await;
@@ -167,6 +172,7 @@ impl CaptureMonitor {
                 Ok(evidence) => {
                     let is_new = evidence == CaptureRuleEvidence::Marker && self.last != Some(evidence);
                     self.update(evidence);
+                    report(self.direction, evidence < self.expected);
                     if is_new && self.direction == CaptureDirection::Outbound {
                         warn_if_rules_are_outdated().await;
                     }

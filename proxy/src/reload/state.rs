@@ -34,6 +34,8 @@ pub(super) struct ReloadState {
     pub(super) checked: CheckedStates,
     /// `None` in a pod, whose address never changes.
     pub(super) address: Option<OwnAddress>,
+    /// By `CaptureDirection`.
+    pub(super) lost_capture: [bool; 2],
 }
 
 impl ReloadState {
@@ -44,6 +46,7 @@ impl ReloadState {
             local: LocalState::default(),
             checked: CheckedStates::new(),
             address: None,
+            lost_capture: [false; 2],
         }
     }
 

@@ -116,6 +116,7 @@ pub(super) fn check_catalog(case: &DiagnosisContext<'_>, findings: &mut DoctorCh
         findings.add_fault("no-gateway", &text, next);
     }
     case.add_node_findings("no-gateway", findings);
+    case.add_node_findings("proxy-lost", findings);
     check_duplicate_ids(case, findings);
     if facts.unverified_endpoints > 0 {
         let endpoints = pluralize(facts.unverified_endpoints, "endpoint");

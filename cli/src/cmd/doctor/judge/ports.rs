@@ -19,6 +19,7 @@ fn default_port(port: &str) -> u16 {
 pub(super) fn check_ports(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     case.add_node_findings("catalog-public", findings);
     case.add_node_findings("address-lost", findings);
+    case.add_node_findings("capture-lost", findings);
     let mut unreachable = BTreeMap::new();
     for (from, reach) in case.failed_probes() {
         let name = match reach.fault.as_str() {
