@@ -153,7 +153,8 @@ pub(crate) async fn run_registry_pod(
 
 fn advise_restore() -> String {
     format!(
-        "if most registry volumes are lost or damaged, run `isthmus --context NAME {}`, or pass a file: \
+        "if most registry volumes are lost or damaged, run `isthmus --context NAME {}`, or pass a file, such as \
+         a salvaged snapshot, which is newer: \
          docs/guides/kubernetes-backups.md",
         cluster::RESTORE_COMMAND
     )

@@ -25,7 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const OVERDUE_AFTER: Duration = Duration::from_secs(300);
 
 /// A file named like `2026-05-04T10.00.00Z_1a2b3c4d.snapshot`: its time, and a fingerprint of the region's roots.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BackupFile {
     pub(super) name: String,
     taken_at: Timestamp,
@@ -50,10 +49,11 @@ fn list_names(dir: &Path) -> CliResult<impl Iterator<Item = String>> {
     Ok(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()))
 }
 
-/// Oldest first.
+/// Oldest first. A backup from the future, after a wrong clock, has an unknown age and must not be the latest.
 pub(super) fn list_backups(dir: &Path) -> CliResult<Vec<BackupFile>> {
     let mut backups: Vec<_> = list_names(dir)?.filter_map(BackupFile::parse).collect();
-    backups.sort();
+    let now = clock::wall();
+    backups.sort_by_key(|it| (it.taken_at <= now, it.taken_at));
     Ok(backups)
 }
 
@@ -141,6 +141,7 @@ mod tests {
 
         delete_old_backups(dir.path(), 2).unwrap();
         assert_eq!(files.map(|(name, _)| (name, dir.path().join(name).exists())), files);
+        assert_eq!(list_backups(dir.path()).unwrap().pop().unwrap().name, files[4].0);
         assert!(require_recent_backup(dir.path(), Duration::from_secs(3_600)).is_err());
     }
 }

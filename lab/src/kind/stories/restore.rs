@@ -24,10 +24,11 @@ pub(super) fn lose_all_volumes(story: &StoryRun<'_>) -> CliResult {
 
     let mut local = story.start_load(there.web(), "orders.shop", 50)?;
     let mut remote = story.start_load(here.web(), "orders.shop", 50)?;
-    let is_refused = there
-        .isthmus(RESTORE)
-        .run()
-        .is_err_and(|error| error.to_string().contains("exit status: 4"));
+    let is_refused = there.isthmus(RESTORE).run().is_err_and(|error| {
+        ["exit status: 4", "has data"]
+            .iter()
+            .all(|it| error.to_string().contains(it))
+    });
     story.verdict(is_refused, "a live region is not replaced");
 
     system.kubectl(LOSE_VOLUMES).run()?;
@@ -37,6 +38,7 @@ pub(super) fn lose_all_volumes(story: &StoryRun<'_>) -> CliResult {
 
     there.isthmus(RESTORE).run()?;
     let pending = [
+        "no-quorum",
         "registry-lost",
         "restore-pending",
         "pods-disconnected",

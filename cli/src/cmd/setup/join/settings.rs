@@ -16,7 +16,7 @@ use crate::{
     },
     daemon::parse_config,
     failure::{CliError, CliResult},
-    machine::{STATE_DIR, build_instance_id},
+    machine::{CONFIG_DIR, STATE_DIR, build_instance_id},
 };
 
 const INBOUND: u16 = 15006;
@@ -163,6 +163,11 @@ impl MachineSettings<'_> {
         let cluster = cluster.unwrap_or_else(|| format!("{}-1", token.region));
         let id = build_instance_id(&format!("{cluster}-{}", self.host), self.suffix);
         values.extend([("cluster", cluster.into()), ("zone", args.zone.as_str().into())]);
+        // The file is needed only if the machine loses its key.
+        values.push((
+            "identity.token_file",
+            format!("{CONFIG_DIR}/{}.token", args.daemon.as_str()).into(),
+        ));
         if self.neighbors > 0 {
             let offset = self.neighbors * ADMIN_PORT_STEP;
             values.extend(ADMIN_PORTS.map(|(key, port)| (key, format!("127.0.0.1:{}", port + offset).into())));
