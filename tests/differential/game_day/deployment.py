@@ -69,7 +69,12 @@ class Deployment:
         self.units: dict[Program, Unit] = {}
         # How many seconds the correct time is ahead of the real one.
         self.clock_offset = 0
-        self.is_in_pair = False
+        # The name of the running case.
+        self.case = ""
+
+    @property
+    def is_in_pair(self) -> bool:
+        return "+" in self.case
 
     def destroy(self) -> None:
         for unit in self.units.values():

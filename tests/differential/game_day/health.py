@@ -4,23 +4,26 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from differential.game_day import inventory as inv
-from differential.game_day.deployment import Deployment, in_parallel
+from differential.game_day.deployment import Deployment
 from differential.game_day.inventory import HOSTS, find_hosts
 from differential.game_day.judge import Violation, find_failing, find_unwell
+from differential.game_day.known_gaps import find_gap
 from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError
 
 # `doctor` judges a service by its last 10 s, which proxies report every few seconds.
 DIAGNOSIS_SECONDS = 14
+# A new deployment is quicker than waiting out a known gap.
+KNOWN_GAP_SECONDS = 30
 
 
 class RecoveryError(Exception):
-    def __init__(self, rule: str, problems: list[str]) -> None:
-        self.violation = Violation(rule, f"after {SETUP_TIMEOUT_SECONDS:.0f} s, {'; '.join(problems)}")
+    def __init__(self, rule: str, seconds: float, problems: list[str]) -> None:
+        self.violation = Violation(rule, f"after {seconds:.0f} s, {'; '.join(problems)}")
         super().__init__(str(self.violation))
 
 
 def wait_until_none(site: Deployment, rule: str, find_problems: Callable[[], Iterable[str]], pause: float = 2) -> None:
-    deadline = time.monotonic() + SETUP_TIMEOUT_SECONDS
+    start = time.monotonic()
     while True:
         try:
             problems = list(find_problems())
@@ -30,20 +33,31 @@ def wait_until_none(site: Deployment, rule: str, find_problems: Callable[[], Ite
             return
 
         site.log(f"waiting: {problems}")
-        if time.monotonic() > deadline:
-            raise RecoveryError(rule, problems)
+        waited = time.monotonic() - start
+        failure = RecoveryError(rule, waited, problems)
+        if waited > (KNOWN_GAP_SECONDS if find_gap(site.case, str(failure)) else SETUP_TIMEOUT_SECONDS):
+            raise failure
         time.sleep(pause)
 
 
-def ask_doctor(site: Deployment) -> list[str]:
-    """The warnings and faults of all regions. It is right to report the calls that are denied on purpose."""
-    reports = in_parallel(lambda region: site.query(region, "doctor"), inv.REGIONS)
+def ask_doctor(site: Deployment, region: str) -> list[str]:
+    """A region's warnings and faults. It is right to report the calls that are denied on purpose."""
     return [
         f"{region} reports {it['name']}: {it['seen']}"
-        for region, report in zip(inv.REGIONS, reports, strict=True)
-        for it in report["findings"]
+        for it in site.query(region, "doctor")["findings"]
         if it["level"] in ("warning", "fault") and not it["seen"].startswith(inv.FORBIDDEN_SERVICE)
     ]
+
+
+def wait_until_quiet(site: Deployment) -> None:
+    noisy = list(inv.REGIONS)
+
+    def ask_noisy_regions() -> list[str]:
+        findings = {region: ask_doctor(site, region) for region in noisy}
+        noisy[:] = filter(findings.get, findings)
+        return [line for lines in findings.values() for line in lines]
+
+    wait_until_none(site, "doctor-noisy", ask_noisy_regions, pause=3)
 
 
 def check_diagnosis(site: Deployment) -> Iterator[Violation]:
@@ -56,7 +70,7 @@ def check_diagnosis(site: Deployment) -> Iterator[Violation]:
         return
 
     for _ in range(3):
-        if not (failing := find_failing_probes()) or ask_doctor(site):
+        if not (failing := find_failing_probes()) or any(ask_doctor(site, it) for it in inv.REGIONS):
             return
         time.sleep(2)
     yield Violation("doctor-silent", f"no finding in any region while these fail: {', '.join(failing)}")
@@ -94,4 +108,4 @@ def wait_for_recovery(site: Deployment, hosts: Iterable[str]) -> None:
 
     orders = {call.result["order"] for call in site.record.read_calls() if "order" in call.result}
     wait_until_none(site, "lost", lambda: find_lost_orders(site, orders))
-    wait_until_none(site, "doctor-noisy", lambda: ask_doctor(site), pause=3)
+    wait_until_quiet(site)

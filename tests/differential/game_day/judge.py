@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from differential.game_day.inventory import FORBIDDEN_SERVICE, HOSTS
 from differential.game_day.record import Call, Failure
-from differential.game_day.routes import find_routes, has_redundancy, reaches_majority
+from differential.game_day.routes import can_order, find_routes, has_redundancy, reaches_majority
 from differential.game_day.timeline import Loss, Timeline
 
 # How long a new policy may take to reach a proxy, which may have to find another node first.
@@ -31,7 +31,15 @@ class Violation(NamedTuple):
 def is_excused(call: Call, failure: Failure, timeline: Timeline) -> bool:
     routes = find_routes(failure.caller, failure.target, failure.is_lookup)
     for outage in timeline.find_unsettled(failure.stream_worked or call.start, call.end):
-        if not has_redundancy(routes, timeline.find_broken(outage.start)):
+        broken = timeline.find_broken(outage.start)
+        if not has_redundancy(routes, broken):
+            return True
+        # An outer step can give up before the one that has no route.
+        if (
+            call.kind == "order"
+            and not failure.is_lookup
+            and not can_order(HOSTS[failure.caller], failure.target, broken)
+        ):
             return True
 
         if outage.loss is Loss.PLANNED:

@@ -107,3 +107,15 @@ def has_redundancy(routes: list[Route], broken: Set[Part]) -> bool:
         return part not in broken and part.target not in unregistered
 
     return any(all(map(works, route)) for route in routes)
+
+
+def can_order(caller: Host, target: str, broken: Set[Part]) -> bool:
+    """Whether the caller reaches a server that reaches all that an order needs."""
+    if target in inv.PUBLIC_NAMES:
+        return any(can_order(ingress, "web.shop", broken) for ingress in find_hosts(inv.INGRESS))
+    return any(
+        has_redundancy(find_routes_to_server(caller, server), broken)
+        and all(can_order(server, to, broken) for to in server.role.calls)
+        for server in HOSTS.values()
+        if target in server.role.services
+    )

@@ -49,7 +49,7 @@ class Session:
         self.history.append(name_case(case))
         site.log(f"begins: {name_case(case)}")
         self.is_reusable = self._was_idle = False
-        site.is_in_pair = len(case) > 1
+        site.case = name_case(case)
 
         violations: list[Violation] = []
         ended = None

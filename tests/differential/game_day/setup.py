@@ -202,7 +202,7 @@ def build_settings(host: Host) -> Json:
         {
             "name": port.service,
             "port": port.number,
-            "port_name": f"{port.protocol}-{port.number}",
+            "port_name": port.protocol if port.number == 80 else f"{port.protocol}-{port.number}",
             "protocol": port.protocol,
             "app": f"127.0.0.1:{port.app}",
             "health": {"kind": port.health} | ({"path": "/healthz"} if port.health == "http" else {}),

@@ -162,7 +162,7 @@ def move_all_nodes(site: Deployment) -> Steps:
             site.units[node.daemon].start()
         yield None
         addresses = " ".join(f"{site.machines[name].address}:{inv.API}" for name in NODE_NAMES)
-        site.cli("eu", f"--timeout 60s registry readdress {addresses}")
+        eventually("all nodes have started", lambda: bool(site.cli("eu", f"registry readdress {addresses}")))
 
 
 @procedure(*NODE_NAMES, seconds=OUTLASTS_LEASES)

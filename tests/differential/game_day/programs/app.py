@@ -26,7 +26,14 @@ DATABASE = Pool("db.shop", lambda: connect_to_database("db.shop"))
 
 @cache
 def open_pay_channel() -> Any:
-    return grpc.insecure_channel("pay.shop:90", [("grpc.max_reconnect_backoff_ms", 1000)])
+    """Without keepalive, a channel would outlive its machine's address by many minutes, with or without a mesh."""
+    keepalive = {"keepalive_time_ms": 5000, "keepalive_timeout_ms": 5000, "keepalive_permit_without_calls": 1}
+    options = keepalive | {
+        "http2.ping_timeout_ms": 5000,
+        "http2.max_pings_without_data": 0,
+        "max_reconnect_backoff_ms": 1000,
+    }
+    return grpc.insecure_channel("pay.shop:90", [(f"grpc.{key}", value) for key, value in options.items()])
 
 
 def call_pay(order: bytes) -> None:
