@@ -69,6 +69,20 @@ impl ResetCode {
     }
 }
 
+/// Whether a read failed because the server did not accept the client's certificate. In TLS 1.3, a client learns that only
+/// after its own handshake, when it may already have sent data.
+pub(crate) fn is_certificate_rejection(error: &std::io::Error) -> bool {
+    use rustls::AlertDescription::{
+        BadCertificate, CertificateExpired, CertificateRevoked, CertificateUnknown, UnknownCA,
+    };
+    matches!(
+        error.get_ref().and_then(|inner| inner.downcast_ref()),
+        Some(rustls::Error::AlertReceived(
+            BadCertificate | CertificateExpired | CertificateRevoked | CertificateUnknown | UnknownCA
+        ))
+    )
+}
+
 /// Why a mux stream or connection ended.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum MuxError {
@@ -81,6 +95,9 @@ pub(crate) enum MuxError {
     /// The peer did not process the request, so it is safe to retry.
     #[error("the peer refused the request")]
     Refused,
+    /// The peer has read no request, so all are safe to retry.
+    #[error("it rejected this proxy's certificate; its log has the reason, such as a wrong clock")]
+    CertificateRejected,
     #[error("connection lost")]
     Closed,
     /// The message was not sent. The stream and the connection remain usable.

@@ -2,6 +2,7 @@
 
 mod cluster_ip;
 mod connections;
+mod dead_paths;
 mod demand;
 mod direct_endpoints;
 mod drills;

@@ -8,8 +8,10 @@ from collections.abc import Sequence
 
 from differential.checks import call, eventually, expect
 from differential.edge.objects import build_object
-from differential.mesh import Daemon
+from differential.mesh import Daemon, Service
 from differential.recovery.fleet import DAY, HOUR, Fleet, data_dir
+from differential.restarts.clients import Entry
+from differential.servers import BackgroundServer, HttpHandler
 
 # Every process compares its certificate with its clock at least every 5 s.
 NOTICE_SECONDS = 7
@@ -41,11 +43,13 @@ def check_asleep(fleet: Fleet) -> None:
     fleet.start(3)
     sleepers = [*fleet.agents, fleet.nodes[2]]
     for seconds in (2 * HOUR, 14 * DAY):
+        # Alone, because the registry keeps the leases if all machines fall silent together.
+        fleet.pay.process.send_signal(signal.SIGSTOP)
+        eventually("endpoints after the lease ended", lambda: fleet.query("eu", "status")["endpoints"], 0)
         for machine in sleepers:
             machine.process.send_signal(signal.SIGSTOP)
         fleet.advance(seconds)
         fleet.expect_renewed("while the others sleep", *fleet.nodes[:2])
-        eventually("endpoints after the lease ended", lambda: fleet.query("eu", "status")["endpoints"], 0)
         for machine in sleepers:
             machine.process.send_signal(signal.SIGCONT)
         expect_recovery(fleet, f"asleep for {seconds // HOUR} h")
@@ -72,6 +76,18 @@ def check_one_clock(fleet: Fleet, nodes: int) -> None:
             fleet.turn_off(fleet.web)
             fleet.turn_on(fleet.web)
             fleet.expect_service(when)
+
+
+def check_slow_replica(fleet: Fleet) -> None:
+    """It rejects the client's certificate after the client has sent its request, which then goes to the other."""
+    fleet.start_region("eu")
+    services = [Service("cart", 80, BackgroundServer(HttpHandler).port)]
+    slow, _ = (fleet.add_machine(name, services=services) for name in ("cart-1", "cart-2"))
+    fleet.set_clock(slow.name, -2 * HOUR)
+    entry = Entry(fleet.add_machine("web").outbound, "http://cart.shop")
+    for _ in range(40):
+        entry.post_once()
+    eventually("the replica was tried", lambda: "sa/web is not valid yet" in slow.log.read_text())
 
 
 def check_fast_registry(fleet: Fleet) -> None:

@@ -24,6 +24,7 @@ use super::{
 use crate::http::{
     buffers::{self, READS_MAX},
     call::ProxyRequest,
+    error::is_certificate_rejection,
     keepalive::{ConnectionStatus, KeepAliveConfig, KeepAliveMonitor},
     memory::{FlowControlWindows, MemoryBudget},
     rarely_ready::RarelyReady,
@@ -72,6 +73,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> MuxDriver<T> {
             match read {
                 Poll::Pending => return Ok(()),
                 Poll::Ready(Ok(fed)) => fed?,
+                Poll::Ready(Err(error)) if self.activity == 0 && is_certificate_rejection(&error) => {
+                    return Err(MuxError::CertificateRejected);
+                }
                 Poll::Ready(Err(_)) => return Err(MuxError::Closed),
             }
             self.activity += 1;

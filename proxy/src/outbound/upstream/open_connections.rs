@@ -67,6 +67,20 @@ impl OpenConnections {
         self.insert(path, status, true);
     }
 
+    /// Retires the idle connections to an endpoint that has stopped responding on another one. They send no pings, so each
+    /// would lose a request after the endpoint has passed its probe on a new path.
+    pub(crate) fn retire_idle(&self, endpoint: &EndpointId) {
+        let entries = self.entries.lock();
+        let pooled = entries
+            .iter()
+            .filter(|it| !it.is_tunnel && it.path.endpoint.id == *endpoint);
+        for status in pooled.filter_map(|it| it.status.upgrade()) {
+            if status.requests_in_flight() == 0 {
+                status.retire();
+            }
+        }
+    }
+
     /// Call it before the connection is closed.
     pub(crate) fn record_close(&self, endpoint: &EndpointId, cause: DrillClose, now: MonotonicTime) {
         let mut closes = self.closes.lock();

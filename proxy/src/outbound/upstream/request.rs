@@ -12,7 +12,10 @@ use http::{HeaderMap, StatusCode, header::CONTENT_LENGTH, response};
 use mesh::{
     ops::format_error_chain,
     quota::gate::Fallback,
-    route::{eject::MonotonicTime, outcome::AttemptPhase},
+    route::{
+        eject::{FailureKind, MonotonicTime},
+        outcome::AttemptPhase,
+    },
     traffic::{AttemptOutcome, Reason, RequestResult},
 };
 
@@ -218,6 +221,13 @@ pub(crate) async fn send_attempt(
         ExchangeError::Client(_) => AttemptError::ClientDisconnected,
         ExchangeError::Stopped(error) => error,
         ExchangeError::Upstream(error) if call.is_rejected_as_too_large(&error) => AttemptError::HeadersTooLarge,
+        ExchangeError::Upstream(BodyError::Mux(error @ mux::MuxError::CertificateRejected)) => {
+            let upstream = &endpoint.upstream;
+            client
+                .health()
+                .record_failure(&upstream.stats, FailureKind::Connect, upstream.has_others);
+            AttemptError::Unprocessed(reason(&error.to_string()))
+        }
         ExchangeError::Upstream(error) => classify_stream_error(&error, reason(&format_error_chain(&error))),
     });
     let (head, body) = result.inspect_err(|error| SampledAttempt::finish(&mut sample, error.outcome()))?;

@@ -18,6 +18,7 @@ use super::early_data::{EarlyData, StatusError};
 use crate::{
     http::{
         body::ReadBody,
+        error::is_certificate_rejection,
         tunnel::{ALPN_TUNNEL_CLIENT, TunnelStatus, TunnelStream, TunnelTransport},
     },
     outbound::{
@@ -163,7 +164,8 @@ impl<'a> TunnelConnector<'a> {
                 }
                 Err(StatusError::Upstream(error)) => {
                     eject();
-                    (format!("connection lost: {error}"), early.byte_count() == 0)
+                    let is_unread = early.byte_count() == 0 || is_certificate_rejection(&error);
+                    (format!("connection lost: {error}"), is_unread)
                 }
                 Err(StatusError::Client(error)) => {
                     tracing::debug!(%error, "client disconnected before its tunnel opened");

@@ -1,6 +1,7 @@
 //! One pooled connection to an endpoint, and the leases on it.
 
 use std::{
+    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -36,6 +37,8 @@ pub(super) struct PooledConnection {
     pub(super) transport: MultiplexedConnection,
     created_at: MonotonicTime,
     max_age: Duration,
+    /// The endpoint's address at that time. It keeps its ID when its machine gets another.
+    address: IpAddr,
     gateway: Option<TrackedGateway>,
     /// Whether it leads to any endpoint of the service, instead of this pool's.
     is_fallback: bool,
@@ -72,7 +75,7 @@ impl PooledConnection {
             let (transport, drive) = Box::pin(open_bridge(pool, dialer, direct, upstream)).await?;
             pool.connections
                 .add(upstream.path_via(None, Some(port)), transport.status());
-            return Ok((Arc::new(Self::new(pool, transport, false)), drive));
+            return Ok((Arc::new(Self::new(pool, upstream, transport, false)), drive));
         }
         let opened = dialer.open(upstream, service, port, ALPN_HTTP_CLIENT).await?;
         let on_unresponsive = {
@@ -81,6 +84,7 @@ impl PooledConnection {
                 let (dialer, keepalive) = (&pool.dialer, pool.keepalive);
                 let silence = keepalive.idle_timeout + keepalive.ping_timeout;
                 let since = dialer.health.started.elapsed().saturating_sub(silence);
+                pool.connections.retire_idle(&upstream.endpoint.id);
                 dialer.report_unresponsive(&upstream, gateway.as_ref(), FailureKind::Lost, since);
             }
         };
@@ -101,12 +105,17 @@ impl PooledConnection {
         if let Some(gateway) = &opened.gateway {
             gateway.add_connections(1);
         }
-        let mut connection = Self::new(pool, transport, opened.is_fallback);
+        let mut connection = Self::new(pool, upstream, transport, opened.is_fallback);
         connection.gateway = opened.gateway;
         Ok((Arc::new(connection), drive))
     }
 
-    fn new(pool: &ConnectionPoolContext, transport: MultiplexedConnection, is_fallback: bool) -> Self {
+    fn new(
+        pool: &ConnectionPoolContext,
+        upstream: &UpstreamEndpoint,
+        transport: MultiplexedConnection,
+        is_fallback: bool,
+    ) -> Self {
         let age = if is_fallback {
             pool.age.min(FALLBACK_AGE_MAX)
         } else {
@@ -116,6 +125,7 @@ impl PooledConnection {
             transport,
             created_at: pool.dialer.health.started.elapsed(),
             max_age: age.mul_f64(1.0 - fastrand::f64() / 10.0),
+            address: upstream.endpoint.address,
             gateway: None,
             is_fallback,
             was_used: AtomicBool::new(true),
@@ -132,7 +142,7 @@ impl PooledConnection {
 
     /// Routes share a pool, and one for a subset must reach exactly its endpoint.
     pub(super) fn may_serve(&self, upstream: &UpstreamEndpoint) -> bool {
-        !self.is_fallback || upstream.allows_fallback
+        self.address == upstream.endpoint.address && (!self.is_fallback || upstream.allows_fallback)
     }
 
     /// Whether the connection is closed, or retired and drained.
