@@ -146,10 +146,9 @@ impl LeaseExpiryTask {
                 let held_back = state.lease(&term.lessee).is_some_and(|held| held.epoch == term.epoch);
                 if held_back {
                     self.metrics.lapses_held_back.increment(1);
-                } else {
-                    let lost = &self.deps.leases.lost_clients;
-                    lost.record_expiry(&before, &term.lessee, clock::now().into_std());
                 }
+                let lost = &self.deps.leases.lost_clients;
+                lost.record_expiry(&before, &term.lessee, clock::now().into_std());
                 info!(lessee = ?term.lessee, epoch = term.epoch, %revision, held_back, "lease lapsed");
             }
             // Retried later; the endpoint stays until then.

@@ -17,25 +17,29 @@ const RETENTION: Duration = Duration::from_secs(900);
 /// More than an operator reads.
 const CLIENTS_MAX: usize = 16;
 
-/// A leaf lock.
+/// The epoch of each expired lease, and when it expired. A leaf lock.
 #[derive(Debug, Default)]
-pub(crate) struct LostClients(Mutex<BTreeMap<WorkloadId, Instant>>);
+pub(crate) struct LostClients(Mutex<BTreeMap<WorkloadId, (u64, Instant)>>);
 
 impl LostClients {
     /// `before` still has the lease.
     pub(crate) fn record_expiry(&self, before: &CatalogState, holder: &LeaseHolderId, now: Instant) {
         let mut lost = self.0.lock();
         if let LeaseHolderId::Workload(id) = holder
-            && before.workload(id).is_some_and(|it| it.lease.services.is_empty())
+            && let Some(workload) = before.workload(id).filter(|it| it.lease.services.is_empty())
             && lost.len() < CLIENTS_MAX
         {
-            lost.insert(id.clone(), now);
+            lost.insert(id.clone(), (workload.epoch, now));
         }
     }
 
     pub(crate) fn prune(&self, state: &CatalogState, now: Instant) {
         let mut lost = self.0.lock();
-        lost.retain(|id, at| state.workload(id).is_none() && now.saturating_duration_since(*at) < RETENTION);
+        lost.retain(|id, (epoch, at)| {
+            // A follower may not have applied the expiry yet.
+            let has_returned = state.workload(id).is_some_and(|it| it.epoch > *epoch);
+            !has_returned && now.saturating_duration_since(*at) < RETENTION
+        });
     }
 
     pub(crate) fn list_findings(&self) -> Vec<NodeFinding> {
