@@ -3,7 +3,7 @@
 //! because opaque bytes could forge the client identity header. A connection is closed when its client is no longer
 //! trusted, and stops taking new requests at its maximum age.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mesh::{
     identity::{
@@ -51,6 +51,20 @@ use crate::{
 /// The fatal TLS alert `unrecognized_name` as a plaintext record. It lets a client with a stale view retry without an
 /// endpoint ID.
 const UNRECOGNIZED_NAME_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
+/// Longer than a round trip between regions.
+const ALERT_DELIVERY_TIME: Duration = Duration::from_millis(500);
+
+/// A rejected client may be sending its request. Closing now would reset the connection before it has read the alert,
+/// which tells it that the request is safe to send elsewhere.
+async fn wait_for_close(mut socket: impl tokio::io::AsyncRead + Unpin) {
+    // The connection ends whatever the result.
+    let _ = tokio::time::timeout(
+        ALERT_DELIVERY_TIME,
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()),
+    )
+    .await;
+}
 
 /// Accepts connections until shutdown.
 pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>, mut acceptor: BoundedAcceptor) {
@@ -274,7 +288,15 @@ async fn handshake_and_admit(
     let alpn = select_alpn(&hello, port.protocol);
     let config = shared.identity.server_config(ClientAuth::Required, alpn);
     let began = clock::now();
-    let stream = start.into_stream(config).await.map_err(InboundConnectionError::Tls)?;
+    let stream = match start.into_stream(config).into_fallible().await {
+        Ok(stream) => stream,
+        Err((error, socket)) => {
+            if find_certificate_error(&error).is_some() {
+                Box::pin(wait_for_close(socket)).await;
+            }
+            return Err(InboundConnectionError::Tls(error));
+        }
+    };
     let windows = FlowControlWindows::for_round_trip(began.elapsed());
     let session = stream.get_ref().1;
     let caller = identity::peer_spiffe_id(session)?;
