@@ -142,7 +142,7 @@ def check_second_copy(fleet: Fleet) -> None:
     options.append(f"--set=data_dir={copy_disk(node)}")
     with Process(fleet.directory / "copy.log", fleet.isthmus, "registry", "--config", node.config, *options) as copy:
         eventually("the copy exits with an error", lambda: bool(copy.poll()))
-    assert "already runs at" in copy.log.read_text(), copy.log.read_text()
+    assert "clone of node 2" in copy.log.read_text(), copy.log.read_text()
     fleet.expect_service("after the copy")
     expect_voters(fleet, "after the copy")
 
