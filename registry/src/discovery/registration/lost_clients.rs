@@ -1,4 +1,4 @@
-//! Remembers workloads without a service whose lease has expired. Nobody calls them and their proxy reports nothing, so no
+//! Tracks workloads without a service whose lease has expired. They have no clients and send no reports, so no
 //! service's health shows that their requests fail. Deterministic, no I/O.
 
 use std::{

@@ -208,7 +208,7 @@ pub enum CatalogCommand {
         error: String,
     },
     ChangeHistory(HistoryChange),
-    /// Like `Lapse`, from a node that hears nobody: always keeps the endpoints as unverified.
+    /// Like `Lapse`, from a node that gets no heartbeats: always keeps the endpoints as unverified.
     HoldLease {
         lessee: LeaseHolderId,
         epoch: u64,
