@@ -3,6 +3,7 @@
 //! spawns a task per datagram and does not limit connections.
 
 mod resolve;
+mod udp;
 
 use std::{
     io,
@@ -215,6 +216,7 @@ async fn bind_udp_and_tcp(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListe
             Some(socket) => UdpSocket::from_std(socket.into())?,
             None => UdpSocket::bind(listen).await?,
         };
+        udp::enable_packet_info(&udp)?;
         match bind_listener(udp.local_addr()?) {
             Ok(tcp) => return Ok((udp, tcp)),
             Err(_) if listen.port() == 0 && attempt < BIND_ATTEMPTS_MAX => attempt += 1,
@@ -246,9 +248,9 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
     loop {
         let space = &mut buffer;
         let (received, socket) = listener
-            .receive(|it| async move { (it.recv_from(space).await, it) })
+            .receive(|it| async move { (udp::receive_query(&it, space).await, it) })
             .await;
-        let (len, client) = match received {
+        let (len, path) = match received {
             Ok(received) => received,
             Err(error) => {
                 // Usually an ICMP error for a client that is gone. Back off so that a persistent error does not spin.
@@ -258,15 +260,12 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
             }
         };
         backoff.reset();
-        if !shared.allow_query(client.ip()) {
+        if !shared.allow_query(path.client.ip()) {
             continue;
         }
         match shared.handle_query(&buffer[..len], DnsTransport::Udp) {
             DnsAction::Drop => {}
-            DnsAction::Send(reply, _) => {
-                // Drop the response if the socket buffer is full; the client retries.
-                let _ = socket.try_send_to(&reply, client);
-            }
+            DnsAction::Send(reply, _) => udp::send_response(&socket, &reply, path),
             action @ (DnsAction::Forward | DnsAction::ForwardFirst | DnsAction::Fetch(_)) => {
                 let Ok(permit) = Arc::clone(&shared.in_flight).try_acquire_owned() else {
                     shared.metrics.dropped.increment(1);
@@ -276,10 +275,9 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
                 shared.tasks.spawn("dns-later", ExitPolicy::Ignore, async move {
                     let _client = HANDOVER.local_clients.guard();
                     // Do not let a slow upstream delay shutdown.
-                    let resolving = inner.resolve_datagram(&request, client, action);
+                    let resolving = inner.resolve_datagram(&request, path.client, action);
                     if let Some(Some(reply)) = inner.tasks.shutdown().run_until_triggered(resolving).await {
-                        // If the send fails, the client retries.
-                        let _ = socket.send_to(&reply, client).await;
+                        udp::send_response(&socket, &reply, path);
                     }
                     drop(permit);
                 });

@@ -31,9 +31,12 @@ struct TestDnsServer {
 }
 
 async fn start_test_dns_server(view: View, settings: DnsConfig) -> TestDnsServer {
+    start_dns_server_on("127.0.0.1:0".parse().unwrap(), view, settings).await
+}
+
+async fn start_dns_server_on(listen: SocketAddr, view: View, settings: DnsConfig) -> TestDnsServer {
     let (publisher, views) = ViewPublisher::new(view);
     let (tasks, metrics) = (TaskSupervisor::new(Shutdown::default()), MetricsRegistry::default());
-    let listen = "127.0.0.1:0".parse().unwrap();
     let serving = start_dns_server(settings, listen, views, build_locality("eu", "eu-a"), &tasks, &metrics)
         .await
         .unwrap();
@@ -55,7 +58,8 @@ fn build_query(name: &str, kind: RecordType) -> Message {
 impl TestDnsServer {
     async fn exchange_udp_bytes(&self, request: &[u8]) -> Vec<u8> {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        socket.send_to(request, self.address).await.unwrap();
+        socket.connect(self.address).await.unwrap();
+        socket.send(request).await.unwrap();
         let mut buffer = vec![0; 65_535];
         let len = timeout(TEST_TIMEOUT, socket.recv(&mut buffer))
             .await
@@ -98,6 +102,17 @@ fn with_edns(mut message: Message, payload: u16) -> Message {
     edns.set_max_payload(payload);
     message.set_edns(edns);
     message
+}
+
+#[tokio::test]
+async fn listener_on_all_addresses_responds_from_the_one_that_was_asked() {
+    for listen in ["0.0.0.0:0", "[::]:0"] {
+        let mut server = start_dns_server_on(listen.parse().unwrap(), sample_view(), DnsConfig::default()).await;
+        server.address.set_ip([127, 0, 0, 9].into());
+        let request = build_query("pay.shop.svc.clusterset.local.", RecordType::A);
+        assert!(!server.query_udp(&request).await.answers.is_empty(), "{listen}");
+        server.shutdown().await;
+    }
 }
 
 #[tokio::test]
