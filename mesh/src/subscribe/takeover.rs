@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Longer than a leader election. A registry without a quorum never responds, and gets the registration later.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps a successor from serving by a saved view that lacks the old process's latest policies.
+/// Keeps a successor from serving by a view that lacks the old process's latest policies.
 pub(super) fn require_current_view(views: ViewReader, saves: watch::Receiver<Option<UnsavedCatalogView>>) {
     let loaded = views.load().cursor();
     let last_change = move || saves.borrow().as_ref().map_or(loaded, |it| it.view.cursor());
@@ -27,11 +27,17 @@ pub(super) fn require_current_view(views: ViewReader, saves: watch::Receiver<Opt
 
     add_takeover_conditions(move || {
         let own = views.load().cursor();
-        let is_newer = |old: &Cursor| old.revision > own.revision || old.incarnation != own.incarnation;
-        // Any other view came from the registry.
-        let missing = inherited_state(CURSOR_KEY).filter(|old| own == loaded && is_newer(old));
+        let missing = inherited_state(CURSOR_KEY).filter(|old| is_behind(own, *old, loaded));
         Vec::from_iter(missing.map(|_| "routing state as recent as the old process's; check the disk".to_owned()))
     });
+}
+
+/// Revisions of different incarnations have no order, so there any view will do that the registry has sent.
+fn is_behind(own: Cursor, old: Cursor, loaded: Cursor) -> bool {
+    match own.incarnation == old.incarnation {
+        true => own.revision < old.revision,
+        false => own == loaded,
+    }
 }
 
 /// The last step of a daemon's start. `pending` lists what the daemon waits for. Only a successor waits here.
@@ -53,11 +59,14 @@ pub async fn prepare_takeover(
     }
 
     let report = |status| drop(HANDOVER.status.send_replace(status));
-    let Some(excused) = inherited_state::<Vec<String>>(UNMET_KEY) else {
+    let list_excused = || inherited_state::<Vec<String>>(UNMET_KEY);
+    if list_excused().is_none() {
         let reason = "the old process has not finished starting; try again, or stop and start it";
         return report(TakeoverStatus::Failed(reason.to_owned()));
-    };
-    while let Some(unmet) = list_unmet_conditions().into_iter().find(|it| !excused.contains(it)) {
+    }
+
+    let is_required = |condition: &String| list_excused().is_none_or(|it| !it.contains(condition));
+    while let Some(unmet) = list_unmet_conditions().into_iter().find(is_required) {
         report(TakeoverStatus::WaitingFor(unmet));
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -69,4 +78,21 @@ pub async fn prepare_takeover(
         return report(TakeoverStatus::Failed(format!("the registry refused it: {reason}")));
     }
     report(TakeoverStatus::Ready);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Incarnation, Revision};
+
+    #[test]
+    fn view_from_a_lagging_node_is_behind_and_one_from_a_restored_registry_is_not() {
+        let at = |incarnation, revision| Cursor {
+            incarnation: Incarnation(incarnation),
+            revision: Revision(revision),
+        };
+        let (old, loaded) = (at(2, 9), at(1, 20));
+        let behind = [loaded, at(2, 8), at(2, 9), at(3, 1)].map(|own| is_behind(own, old, loaded));
+        assert_eq!(behind, [true, true, false, false]);
+    }
 }

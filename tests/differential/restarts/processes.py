@@ -61,6 +61,14 @@ def check_never_ready(site: Site) -> None:
         expect_failure(site, server, "waiting for the application's health checks")
 
 
+def check_hung_registry(site: Site) -> None:
+    """The old process still takes itself for connected."""
+    server, (_, entry) = site.start_server(), site.add_client()
+    with Load(entry.list_calls("pay")):
+        site.regions["eu"].registry.process.send_signal(signal.SIGSTOP)
+        site.hot_restart(server)
+
+
 def check_hang(site: Site) -> None:
     server, (_, entry) = site.start_server(), site.add_client()
     script = site.directory / "hang"

@@ -34,6 +34,7 @@ def build_groups(upgrades: int) -> Groups[Site]:
         "timeouts": {
             "never-ready": processes.check_never_ready,
             "hang": processes.check_hang,
+            "hung-registry": processes.check_hung_registry,
             "unsaved-policy": last_good.check_unsaved_policy,
             "damaged-certificate": last_good.check_damaged_certificate,
             "unreachable-issuer": last_good.check_unreachable_issuer,

@@ -32,7 +32,7 @@ pub(super) enum HandoverMessage {
     /// From the old process to the new one. `State` comes last.
     Socket,
     State(RuntimeState),
-    /// From the new process to the supervisor.
+    /// From the new process to the supervisor. `WaitingFor` leads to another `Share`.
     Status(TakeoverStatus),
     Serving,
     /// To the serving process: all earlier ones have finished.

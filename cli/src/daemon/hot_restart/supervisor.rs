@@ -128,14 +128,15 @@ impl<'a> WorkerSupervisor<'a> {
 
         let mut progress = "see the daemon's log".to_owned();
         let starting = async {
-            self.channel
-                .send(HandoverMessage::Share, Some(channel.0.as_fd()))
-                .await?;
+            self.share_state(&channel).await?;
             while let Ok((HandoverMessage::Status(status), _)) = channel.receive().await {
                 match status {
                     TakeoverStatus::Ready => return Ok(()),
                     TakeoverStatus::Failed(reason) => return Err(CliError::failed(reason)),
-                    TakeoverStatus::WaitingFor(condition) => progress = format!("it was waiting for {condition}"),
+                    TakeoverStatus::WaitingFor(condition) => {
+                        progress = format!("it was waiting for {condition}");
+                        self.share_state(&channel).await?;
+                    }
                     _ => {}
                 }
             }
@@ -152,6 +153,12 @@ impl<'a> WorkerSupervisor<'a> {
             .map_err(late)?
             .map_err(|error| error.context("the new process failed"))?;
         Ok((child, channel))
+    }
+
+    async fn share_state(&mut self, successor: &HandoverChannel) -> io::Result<()> {
+        self.channel
+            .send(HandoverMessage::Share, Some(successor.0.as_fd()))
+            .await
     }
 
     async fn switch_to(&mut self, child: Child, mut channel: HandoverChannel) -> io::Result<u32> {

@@ -3,6 +3,7 @@
 use std::{
     env, io,
     os::fd::{AsFd, OwnedFd},
+    time::Duration,
 };
 
 use futures_util::future::LocalBoxFuture;
@@ -20,6 +21,8 @@ use crate::{
 
 /// Holds the supervisor's process ID. For its children, standard input is the channel to it.
 pub(super) const SUPERVISOR_VARIABLE: &str = "ISTHMUS_SUPERVISOR";
+/// How often a waiting process compares itself with the old one, which may only now notice that the registry is gone.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn connect_to_supervisor() -> Option<OwnedFd> {
     env::var_os(SUPERVISOR_VARIABLE).filter(|pid| *pid == *std::os::unix::process::parent_id().to_string())?;
@@ -58,9 +61,12 @@ pub(super) async fn run_successor<T: Default>(
 async fn take_over(channel: &mut HandoverChannel) -> io::Result<()> {
     let (mut changes, mut status) = (HANDOVER.status.subscribe(), TakeoverStatus::Starting);
     while status != TakeoverStatus::Ready {
-        let next = changes.wait_for(|next| *next != status).await;
-        status = next.map_err(io::Error::other)?.clone();
+        drop(tokio::time::timeout(STATUS_INTERVAL, changes.wait_for(|next| *next != status)).await);
+        status = changes.borrow().clone();
         channel.send(HandoverMessage::Status(status.clone()), None).await?;
+        if matches!(status, TakeoverStatus::WaitingFor(_)) {
+            receive_handover(channel).await?;
+        }
     }
 
     // The old process has kept serving, so its state may have changed.

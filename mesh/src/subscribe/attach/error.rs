@@ -14,7 +14,7 @@ pub(super) enum AttachError {
     Closed,
     #[error("registry did not respond in time")]
     TimedOut,
-    #[error("registry node has no quorum; moving to one that has")]
+    #[error("registry node is silent or has no quorum; moving to another")]
     CutOff,
 }
 
