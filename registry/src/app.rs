@@ -176,7 +176,7 @@ async fn assemble_node(
         what: "the region",
         source: reason.into(),
     })?;
-    if let (Some(damage), ReplicaCheck::Complete) = (replica.compare_with_members().await?, check) {
+    if let (Some(damage), ReplicaCheck::Complete) = (replica.compare_with_members().await, check) {
         return Err(damage.into());
     }
 

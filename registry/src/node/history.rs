@@ -192,10 +192,9 @@ impl HistoryMonitor {
     async fn probe_nodes(&self) -> HistorySurvey {
         let (history, own) = (self.replica.state().own_history(), self.card());
         let mut addresses: BTreeSet<_> = history.former_nodes.iter().chain(&self.moved_from).cloned().collect();
-        if own.incarnation == 0 {
-            // Nodes can share an API address, but not this one.
-            addresses.insert(self.raft_address.clone());
-        } else {
+        // Nodes can share an API address, but not this one.
+        addresses.insert(self.raft_address.clone());
+        if own.incarnation != 0 {
             addresses.extend(self.replica.api_addresses());
         }
         let probes: Vec<_> = addresses

@@ -44,7 +44,7 @@ pub enum ReplicaOpenError {
     Storage { path: PathBuf, reason: String },
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// openraft rejected the configuration, or this member already runs elsewhere.
+    /// openraft rejected the configuration.
     #[error("raft cannot start: {0}")]
     Raft(String),
 }

@@ -176,9 +176,8 @@ impl RaftReplica {
         Ok(Self { core, tasks })
     }
 
-    /// Asks the other members about this one, before it listens. Returns the damage if they should replace it, and fails
-    /// if another copy of it is running.
-    pub(crate) async fn compare_with_members(&self) -> Result<Option<ReplicaOpenError>, ReplicaOpenError> {
+    /// Asks the other members about this one, before it listens. Returns the damage if they should replace it.
+    pub(crate) async fn compare_with_members(&self) -> Option<ReplicaOpenError> {
         Box::pin(self.core.compare_with_members()).await
     }
 

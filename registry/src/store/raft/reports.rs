@@ -49,14 +49,10 @@ impl ReplicaCore {
     }
 
     /// A response does not count as a sign of life, because it does not show that the member takes entries.
-    async fn query_member(&self, id: u64, node: &NodeAddresses, request: NodeRequest) -> Option<NodeResponse> {
-        let peer = RaftPeer::new(id, node);
-        let call = self.peers.call(&peer, RaftMethod::Propose, &request);
-        tokio::time::timeout(REPORT_TIMEOUT, call).await.ok()?.ok()
-    }
-
     async fn fetch_report(&self, id: u64, node: &NodeAddresses) -> (u64, Option<MemberReport>) {
-        let Some(NodeResponse::Report(report)) = self.query_member(id, node, NodeRequest::Report).await else {
+        let peer = RaftPeer::new(id, node);
+        let call = self.peers.call(&peer, RaftMethod::Propose, &NodeRequest::Report);
+        let Ok(Ok(NodeResponse::Report(report))) = tokio::time::timeout(REPORT_TIMEOUT, call).await else {
             return (id, None);
         };
         for (&member, &entry) in &report.held {
@@ -106,25 +102,12 @@ impl ReplicaCore {
     }
 
     /// See [`super::RaftReplica::compare_with_members`].
-    pub(super) async fn compare_with_members(&self) -> Result<Option<ReplicaOpenError>, ReplicaOpenError> {
+    pub(super) async fn compare_with_members(&self) -> Option<ReplicaOpenError> {
         // Raft has published the membership by the time it responds.
         if !self.raft.is_initialized().await.unwrap_or(false) || self.quorum_size() == 1 {
-            return Ok(None);
+            return None;
         }
-        let (id, members) = (self.id(), self.members());
-        let find_original = async {
-            let own = members.membership().get_node(&id)?;
-            self.query_member(id, own, NodeRequest::Level).await?;
-            Some(&own.raft_address)
-        };
-        let (original, reports) = tokio::join!(find_original, self.collect_reports());
-        if let Some(address) = original {
-            return Err(ReplicaOpenError::Raft(format!(
-                "node {id} already runs at {address}, and this data directory is a copy of it; to add a node, join with \
-                 an empty one"
-            )));
-        }
-
+        let (members, reports) = (self.members(), self.collect_reports().await);
         let witness = self.peers.witness.lock();
         let intact = reports.iter().filter(|(id, report)| {
             report
@@ -136,9 +119,9 @@ impl ReplicaCore {
         } else if witness.is_rolled_back() && intact.count() > members.voter_ids().count() / 2 {
             "it lacks entries that this node has acknowledged"
         } else {
-            return Ok(None);
+            return None;
         };
-        Ok(Some(ReplicaOpenError::damaged(&self.settings.data_dir, reason)))
+        Some(ReplicaOpenError::damaged(&self.settings.data_dir, reason))
     }
 }
 
