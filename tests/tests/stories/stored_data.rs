@@ -8,6 +8,7 @@ use mesh::{
     identity::{JoinToken, TokenKind},
     model::NodeId,
     ops::MetricsRegistry,
+    renew::ExpiryForecast,
     runtime::{Shutdown, TaskSupervisor, clock},
 };
 use registry::{raft::RaftReplica, watch::NoopPublisher};
@@ -137,6 +138,7 @@ impl StoredReleaseData {
         let expected = self.expected.records.clone().exclude_matching(&["drill"]);
         assert!(expected.0.contains_key("tenant acme"), "the recording is complete");
         expected.check_present_in(&listing).unwrap();
+        self.expect_short_certificates().await;
     }
 
     /// Checks the stored failover drill and tokens by opening only the Raft replica, because a running node would
@@ -167,6 +169,17 @@ impl StoredReleaseData {
         tasks.join(TEST_TIMEOUT).await.unwrap();
     }
 
+    /// A revoked certificate must not work for longer than it did before the upgrade.
+    async fn expect_short_certificates(&self) {
+        let load = || ExpiryForecast::load(&self.site.dir.join("eu-1/operator"));
+        eventually("the node saves a forecast", async || load().is_some()).await;
+        let forecast = load().unwrap();
+        assert!(
+            forecast.expires_at.since(forecast.seen_at) < Duration::from_secs(3600),
+            "{forecast:?}"
+        );
+    }
+
     /// Sends bursts through the proxy of `pay` until one is cut to about the tenant's limit of 5 requests per second.
     async fn expect_tenant_limit(&mut self) {
         let proxy = self.site.daemon(PAY.name).address;
@@ -188,6 +201,7 @@ impl StoredReleaseData {
 
 async fn check_data_dir_opens(mut recording: StoredReleaseData) {
     recording.expect_records().await;
+
     // The data directory must also open after the current binary has written to it.
     recording
         .operator_cli()

@@ -327,7 +327,7 @@ impl AdminHandler {
         let is_shared_by_operators = system_account(id).is_some_and(|account| self.is_operator_account(account));
         let lifetime = match id.kind() == RevocationKind::Operator || is_shared_by_operators {
             true => OPERATOR_LIFETIME,
-            false => self.context.config.certificates.lifetime,
+            false => self.context.configured_certificate_lifetime(),
         };
         pb::Revocation {
             trust_domain: id.trust_domain().to_owned(),

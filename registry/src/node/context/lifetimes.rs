@@ -22,6 +22,14 @@ impl NodeContext {
     pub(crate) fn usual_certificate_lifetime(&self) -> Duration {
         match self.has_outdated_verifiers.load(Ordering::Relaxed) {
             true => self.config.certificates.short_lifetime(),
+            false => self.configured_certificate_lifetime(),
+        }
+    }
+
+    /// An upgrade does not change the default.
+    pub(crate) fn configured_certificate_lifetime(&self) -> Duration {
+        match self.replica.state().began_with_short_certificates() {
+            true => self.config.certificates.short_lifetime(),
             false => self.config.certificates.lifetime,
         }
     }

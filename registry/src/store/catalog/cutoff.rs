@@ -8,6 +8,8 @@ use mesh::{
 
 use super::{CatalogState, WorkloadAccount};
 
+/// A region that is created at this feature level issues certificates that outlast its registry by a day.
+pub(super) const LONG_CERTIFICATES_LEVEL: u32 = 13;
 const LAPSE_PREFIX: &str = "lapse/";
 
 /// An event whose time the catalog keeps.
@@ -17,6 +19,10 @@ pub(crate) enum CredentialCutoff<'a> {
     HistoryBegan,
     /// The original's machines or peers claimed the last restore, which ended the original's nodes.
     RestoreClaimed,
+    /// An operator readmitted machines after the last restore.
+    Readmitted,
+    /// The region reached [`LONG_CERTIFICATES_LEVEL`] when it was already in use.
+    UpgradedFromShortCertificates,
     /// An operator set the account's grant after the last restore, which overrides all receipts.
     GrantSet(&'a WorkloadAccount),
     RevocationUndone(&'a RevocationId),
@@ -40,6 +46,8 @@ impl CatalogState {
         match cutoff {
             CredentialCutoff::HistoryBegan => format!("history/{}", self.incarnation().0),
             CredentialCutoff::RestoreClaimed => format!("claimed/{}", self.incarnation().0),
+            CredentialCutoff::Readmitted => format!("readmitted/{}", self.incarnation().0),
+            CredentialCutoff::UpgradedFromShortCertificates => "short-certificates".to_owned(),
             CredentialCutoff::GrantSet(account) => format!("grant/{}/{account}", self.incarnation().0),
             CredentialCutoff::RevocationUndone(id) => format!("undone/{id}"),
             CredentialCutoff::TenantCreated(id) => format!("tenant/{id}"),
@@ -54,6 +62,11 @@ impl CatalogState {
 
     pub(crate) fn cutoff(&self, cutoff: CredentialCutoff<'_>) -> Option<Timestamp> {
         self.cutoffs.get(&self.cutoff_key(cutoff)).copied()
+    }
+
+    /// Whether the region is from a release whose certificates lasted an hour, which its operators may rely on.
+    pub(crate) fn began_with_short_certificates(&self) -> bool {
+        self.level() < LONG_CERTIFICATES_LEVEL || self.cutoff(CredentialCutoff::UpgradedFromShortCertificates).is_some()
     }
 
     /// The keys and times of [`CredentialCutoff::LapseDue`] up to `now`, of all incarnations.

@@ -26,7 +26,7 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
     }
     findings.extend(super::addresses::list_lost_addresses(state, &config.region));
     findings.extend(super::addresses::list_lost_capture_rules(state));
-    if context.usual_certificate_lifetime() < config.certificates.lifetime {
+    if context.usual_certificate_lifetime() < context.configured_certificate_lifetime() {
         findings.push(NodeFinding {
             name: "certificates-shortened".to_owned(),
             is_fault: false,

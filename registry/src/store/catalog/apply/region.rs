@@ -8,7 +8,8 @@ use mesh::{
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::store::catalog::{
     AuthorityRecord, CUTOFF_LEVEL, CommandRejection, CommandReply, HIGHER_COUNTS_LEVEL, LARGE_RECORDS_LEVEL,
-    OBJECTS_LEVEL, RELEASE_0_1_LEVEL, REMOVALS_LEVEL, REVOCATION_LEVEL, cutoff::CredentialCutoff,
+    OBJECTS_LEVEL, RELEASE_0_1_LEVEL, REMOVALS_LEVEL, REVOCATION_LEVEL,
+    cutoff::{CredentialCutoff, LONG_CERTIFICATES_LEVEL},
     record_key::RecordKey,
 };
 
@@ -111,6 +112,10 @@ impl BatchTransaction<'_> {
             let before = self.state.clone();
             self.state.level = level;
             self.record_history_start();
+            let has_had_leases = before.meta.next_epoch > 0;
+            if has_had_leases && (before.level() + 1..=level).contains(&LONG_CERTIFICATES_LEVEL) {
+                self.set_cutoff(CredentialCutoff::UpgradedFromShortCertificates, Some(self.at));
+            }
             if before.level() < REMOVALS_LEVEL {
                 let has_existed = |id: &TenantId| before.cutoff(CredentialCutoff::TenantCreated(id)).is_some();
                 self.suspend_tenant_bindings(|id| has_existed(id) && before.tenant(id).is_none());
