@@ -1,16 +1,20 @@
 //! Receipts for accounts' grants. A proxy shows its receipt when it attaches, so that a restored registry can believe a
 //! grant from after the snapshot. They are authenticated with a key derived from the CA's. Deterministic, no I/O.
 
+use std::time::Duration;
+
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use mesh::model::{Incarnation, Revision};
+use mesh::model::{Incarnation, Revision, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::store::catalog::{AccountGrant, CatalogState, WorkloadAccount};
+use crate::store::catalog::{AccountGrant, CatalogState, RestoreStage, WorkloadAccount, cutoff::CredentialCutoff};
 
 /// Leaves room in HTTP/2's 16 KiB of headers. Fits over a hundred services.
 const RECEIPT_BYTES_MAX: usize = 6 * 1024;
 const TAG_BYTES: usize = 32;
+/// A running machine rejoins within a minute of being readmitted.
+const READMISSION_TIME: Duration = Duration::from_secs(180);
 
 #[derive(Serialize, Deserialize)]
 struct GrantReceipt {
@@ -43,6 +47,12 @@ pub(super) fn issue_receipt(state: &CatalogState, revision: Revision, account: &
     .ok()?;
     let tag = hmac::sign(&derive_key(state, account)?, &body);
     Some(STANDARD.encode([tag.as_ref(), &body].concat())).filter(|it| it.len() <= RECEIPT_BYTES_MAX)
+}
+
+/// Only while machines are due to return. A later receipt could undo what an operator has checked since.
+pub(super) fn accepts_receipts(state: &CatalogState, now: Timestamp) -> bool {
+    let readmitted = state.cutoff(CredentialCutoff::Readmitted);
+    state.own_history().stage < RestoreStage::Current || readmitted.is_some_and(|at| now.since(at) < READMISSION_TIME)
 }
 
 /// The grant in a receipt, if that is authentic and shows something that the last restore has lost.

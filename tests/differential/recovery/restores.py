@@ -205,6 +205,7 @@ def check_restored_twice(fleet: Fleet) -> None:
 
 def check_readmit(fleet: Fleet) -> None:
     lab = RestoreLab(fleet, moves_clocks=True)
+    lab.outdate_snapshot()
     stolen = fleet.add_machine("stolen")
     fleet.turn_off(stolen)
     fleet.cli("eu", "revoke", "workload", "eu-stolen", "--force")
@@ -219,8 +220,12 @@ def check_readmit(fleet: Fleet) -> None:
     assert "cannot know what was revoked" in fleet.cli("eu", "registry", "readmit")
     fleet.expect_renewed("after the command", *fleet.agents)
     lab.expect_recovered()
+    eventually("a service granted after the snapshot", lambda: call(fleet.web, "http://cart.shop/")[0], 200)
     fleet.turn_on(stolen)
     expect_exit(stolen, "revoked")
+
+    fleet.turn_off(lab.peer)
+    eventually("a warning", lambda: "region us is not connected" in fleet.cli("eu", "registry", "readmit"))
 
 
 def copy_credentials(fleet: Fleet) -> None:
@@ -236,6 +241,8 @@ def expect_followed(lab: RestoreLab) -> None:
     environment = fleet.cli_environment("eu")
     del environment["ISTHMUS_REGISTRY"]
     run_program(fleet.isthmus, "status", env=environment)
+    assert "if it has moved" in try_program(fleet.isthmus, "--output", "json", "doctor", env=environment).stdout
+    (fleet.credentials / "registry").write_text("\n".join(fleet.node_addresses))
     assert "registry at" not in try_program(fleet.isthmus, "doctor", env=environment).stdout
     expect("findings", list_findings(fleet, "restore-pending") + list_findings(fleet, "registry-moved"), [])
 

@@ -111,12 +111,7 @@ pub(super) async fn probe_region(
     };
     let mut probes = ask(given).await;
     if probes.iter().all(|probe| probe.facts().is_none()) {
-        let others = ask(fallbacks).await;
-        // The registry may have moved. The addresses that are still its members' are probed again below.
-        if others.iter().any(|probe| probe.facts().is_some()) {
-            probes.clear();
-        }
-        probes.extend(others);
+        probes.extend(ask(fallbacks).await);
     }
     // Also probe the Raft members that the responding nodes list and that were not probed yet.
     let is_probed = |node: &Node| {

@@ -8,10 +8,10 @@ use tonic::{Status, metadata::MetadataMap};
 use tracing::info;
 
 use crate::{
-    api::grant_receipt::{find_lost_grant, issue_receipt},
+    api::grant_receipt::{accepts_receipts, find_lost_grant, issue_receipt},
     node::context::NodeContext,
     store::{
-        catalog::{AccountGrant, CatalogCommand, HistoryChange, RestoreStage, WorkloadAccount},
+        catalog::{AccountGrant, CatalogCommand, HistoryChange, WorkloadAccount},
         watch::{WatchHub, gate},
     },
 };
@@ -45,8 +45,7 @@ impl LeaseStreamGuard {
             && let Some((namespace, name)) = caller.and_then(|it| it.id.as_ref()?.workload())
         {
             let account = WorkloadAccount { namespace, name };
-            // A later receipt could undo what an operator has checked since.
-            if state.own_history().stage < RestoreStage::Current
+            if accepts_receipts(&state, context.now())
                 && let Some(grant) = find_lost_grant(&state, &account, shown.to_str().unwrap_or_default())
             {
                 info!(target: "audit", %account, ?grant, "recovering a grant from after the snapshot");

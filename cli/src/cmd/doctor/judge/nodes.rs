@@ -66,7 +66,7 @@ fn report_unreachable_node(probe: &NodeProbe, unreached: &ReachError, findings: 
         slug if is_port_closed(slug) => (
             "port-closed",
             "check that it is running and that its port is open from this machine, or select another \
-             node with --registry",
+             node with --registry; if it has moved, edit the file `registry` in the credentials directory",
         ),
         "wrong-ca" | "unknown-domain" => (
             "certificate-wrong-ca",

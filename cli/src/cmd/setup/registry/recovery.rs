@@ -3,7 +3,7 @@
 use std::{fs::File, io::BufReader, path::PathBuf, time::Duration};
 
 use mesh::runtime::clock;
-use proto::admin::v1::{PromoteRegistryRequest, RaftAddressList, ReadmitMachinesRequest};
+use proto::admin::v1::{PromoteRegistryRequest, RaftAddressList, ReadOptions, ReadmitMachinesRequest};
 use registry::raft::inspect_snapshot;
 
 use crate::{
@@ -67,10 +67,18 @@ pub(super) async fn readmit_machines(context: &CommandContext) -> CliResult {
             done => break done?,
         }
     };
-    let text = "machines whose certificates expired before the restore may rejoin; running ones do so within a minute\n\
-                warning: the registry cannot know what was revoked after the snapshot, and readmits those machines too\n\
-                next: repeat those revocations with `isthmus revoke`; `isthmus revoke list` shows the ones that peers kept";
-    context.print_output(&done, |_| text.to_owned())
+    let mut text =
+        "machines whose certificates expired before the restore may rejoin; running ones do so within a minute\n\
+        warning: the registry cannot know what was revoked after the snapshot, and readmits those machines too\n"
+            .to_owned();
+    let peers = rpc!(client.list_peers(ReadOptions::default())).await?.peers;
+    for region in peers.into_iter().filter(|it| !it.connected).map(|it| it.region) {
+        text +=
+            &format!("warning: region {region} is not connected, so the revocations that it kept were not checked\n");
+    }
+    text +=
+        "next: repeat those revocations with `isthmus revoke`; `isthmus revoke list` shows the ones that peers kept";
+    context.print_output(&done, |_| text.clone())
 }
 
 pub(super) async fn readdress_nodes(context: &CommandContext, addresses: Vec<String>) -> CliResult {

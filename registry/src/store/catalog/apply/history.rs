@@ -104,7 +104,10 @@ impl BatchTransaction<'_> {
             }
             HistoryChange::SetStage { .. } | HistoryChange::Promote => {}
             HistoryChange::Claim => self.set_cutoff(CredentialCutoff::RestoreClaimed, Some(self.at)),
-            HistoryChange::Readmit => record.readmits = true,
+            HistoryChange::Readmit => {
+                record.readmits = true;
+                self.set_cutoff(CredentialCutoff::Readmitted, Some(self.at));
+            }
             HistoryChange::AddPredecessors { incarnations, .. } => record.add_predecessors(incarnations),
             HistoryChange::Regrant { account, grant } => {
                 if let Some(merged) = self.state.merge_lost_grant(account, grant) {
