@@ -1,10 +1,10 @@
 //! `isthmus.federation.v1.Histories`: responds to the probes of this region's nodes and of peers.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mesh::{
     identity::SystemRole,
-    model::{Incarnation, RegionId},
+    model::{Incarnation, RegionId, Timestamp},
     net::{grpc::GrpcCaller, nodes::history::REPLACED_MAX},
 };
 use proto::federation::v1::{
@@ -14,7 +14,7 @@ use proto::federation::v1::{
 use tonic::{Request, Response, Status};
 
 use crate::{
-    federation::authenticate_peer,
+    federation::{PeerStatus, authenticate_peer},
     node::{
         context::{ApiResult, NodeContext},
         history::HEARD_WITHIN,
@@ -76,21 +76,34 @@ async fn respond_to_peer(
             .record_copy(format!("another registry of region {region} was started at {from}"));
     }
 
-    // A new leader has heard nothing yet, and may be about to.
     let recorded = state.region_statuses().find(|it| it.region == peer.record.region);
-    let recorded = recorded.filter(|it| !it.connected).map(|it| it.heard_at);
-    let Some(heard_at) = link.heard_at.or(recorded) else {
-        return Ok(HistoryCard::default());
-    };
-    let silence = context.now().since(heard_at);
-    let silence = if link.connected {
+    let disconnected_at = recorded.filter(|it| !it.connected).map(|it| it.heard_at);
+    let silence = measure_silence(&link, disconnected_at, context.now());
+    Ok(HistoryCard {
+        incarnation: followed,
+        silent_ms: silence.and_then(|it| it.as_millis().try_into().ok()),
+        ..HistoryCard::default()
+    })
+}
+
+/// `None` on a new leader, which may be about to get the peer's stream.
+fn measure_silence(link: &PeerStatus, disconnected_at: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
+    let silence = now.since(link.heard_at.or(disconnected_at)?);
+    Some(if link.connected {
         silence
     } else {
         silence.max(HEARD_WITHIN)
-    };
-    Ok(HistoryCard {
-        incarnation: followed,
-        silent_ms: silence.as_millis().try_into().ok(),
-        ..HistoryCard::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_leader_reports_a_peer_as_silent_only_if_the_last_leader_did() {
+        let measure = |disconnected_at| measure_silence(&PeerStatus::default(), disconnected_at, Timestamp(90_000));
+        assert_eq!(measure(None), None);
+        assert_eq!(measure(Some(Timestamp(30_000))), Some(Duration::from_secs(60)));
+    }
 }

@@ -71,4 +71,15 @@ mod tests {
             ["advertise=192.0.2.1:15443"]
         );
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_save_is_retried() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = ClusterConfigCache::in_dir(dir.path());
+        std::fs::create_dir(&cache.0).unwrap();
+        let settings = cache.store(vec!["zone=a".to_owned()]);
+        std::fs::remove_dir(&cache.0).unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        assert_eq!(cache.load(), Some(settings));
+    }
 }

@@ -187,6 +187,32 @@ async fn dead_gateway_behind_a_load_balancer_costs_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn gateway_that_closes_every_connection_gets_fewer_attempts() {
+    let mut world = ProxyTestMesh::new();
+    let echo = world.start_uppercase_echo().await;
+    world.start_workload("ep-us", "db.shop", "us", echo);
+    let gateway =
+        world.start_custom_application(|mut stream: TcpStream, count: std::sync::Arc<AtomicU64>| async move {
+            count.fetch_add(1, Ordering::Relaxed);
+            drop(stream.read(&mut [0; 4096]).await);
+        });
+    let gateway = gateway.await;
+    world.add_gateway("gw-us", "us", gateway.address);
+
+    let (_client, listener) = start_db_client(&mut world);
+    let count_attempts = async || {
+        drop(send_and_read(TcpStream::connect(listener).await.unwrap(), "commit").await);
+        gateway.requests.swap(0, Ordering::Relaxed)
+    };
+    assert!(count_attempts().await >= 9);
+    eventually("a connection takes three attempts", async || {
+        count_attempts().await == 3
+    })
+    .await;
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn server_that_speaks_first_fails_over_and_back() {
     let mut world = ProxyTestMesh::new();
     let (_dead, socket) = add_dead_db(&mut world).await;

@@ -148,6 +148,7 @@ mod tests {
     #[test]
     fn peer_counts_only_if_it_enforces_and_has_acknowledged() {
         let state = TestCatalog::new("eu").state;
+        let notice = mesh::identity::RevocationId::lapse_notice(&parse_id("spiffe://eu.test/ns/shop/sa/pay"), "pay");
         for (connected, acknowledged, enforces_revocations, lost, expected) in [
             (false, 5, Some(true), None, ""),
             (true, 4, Some(true), None, "pending"),
@@ -155,6 +156,7 @@ mod tests {
             (false, 4, Some(true), None, "unreachable"),
             (true, 5, Some(false), None, "outdated"),
             (true, 5, Some(true), Some("eu.test/workload/pay"), "lost"),
+            (true, 5, Some(true), Some(notice.as_str()), ""),
             (true, 5, Some(true), Some("ap.test/workload/pay"), ""),
         ] {
             let status = PeerStatus {
