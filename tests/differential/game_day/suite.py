@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import textwrap
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,8 @@ from differential.mesh import require_tools
 UNITS = Path(__file__).parents[3] / "deploy/systemd"
 
 _deployment_numbers = itertools.count(1)
+# A setup takes several times the CPU of a running deployment.
+_setting_up = threading.Lock()
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -73,7 +76,8 @@ def work(args: argparse.Namespace, release: Release, cases: Iterator[Case]) -> l
     for first in cases:
         session = Session(release, args.directory / f"deployment-{next(_deployment_numbers)}")
         try:
-            session.start()
+            with _setting_up:
+                session.start()
             for case in itertools.chain([first], cases):
                 verdicts.append(report(args, session.history, session.run(case)))
                 if not session.is_reusable:
