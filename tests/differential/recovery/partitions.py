@@ -1,6 +1,7 @@
 """A registry node that is cut off from the others must be no worse than one that is off."""
 
 import re
+import select
 import signal
 import socket
 import time
@@ -8,7 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from differential.checks import call, eventually, expect, list_findings
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Daemon, Proxy, fetch_page, run_program
+from differential.edge.objects import build_object
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Daemon, Proxy, Service, allocate_port, fetch_page, run_program
 from differential.recovery.fleet import HOUR, Fleet, data_dir, group_id, listen_port
 
 # Longer than an election, lease.ttl and lease.grace, after which the majority removes a node's leases.
@@ -109,6 +111,32 @@ def check_peer(fleet: Fleet) -> None:
         fleet.query("eu", "revoke", "workload", "eu-pay")
         eventually("the peer has the revocation", lambda: "eu-pay" in fleet.cli("us", "revoke", "list"))
         eventually("calls to a revoked workload fail", lambda: call(client, "http://pay.shop/")[0] != 200)
+
+
+def check_replaced_process(fleet: Fleet) -> None:
+    """A process that only finishes its streams has no lease, and must still leave the node to get a revocation."""
+    fleet.use_real_clocks()
+    start_on_first_node(fleet, leads=False)
+    rule = {"from": [{"source": {"principals": ["cluster.local/ns/shop/sa/job"]}}]}
+    fleet.apply("eu", [build_object("security.istio.io/v1", "AuthorizationPolicy", "job", {"rules": [rule]})])
+    with socket.create_server(("127.0.0.1", 0)) as database:
+        server = fleet.add_machine("db", services=[Service("db", 80, database.getsockname()[1], "tcp")])
+        port = allocate_port()
+        client = fleet.add_machine(
+            "job", f'upstream = [{{listen = "127.0.0.1:{port}", service = "db.shop", port = 80}}]'
+        )
+        with socket.create_connection(("127.0.0.1", port)) as session:
+            session.sendall(b"?")
+            database.settimeout(SETUP_TIMEOUT_SECONDS)
+            accepted, _ = database.accept()
+            for proxy in (server, client):
+                run_program(fleet.isthmus, "hot-restart", proxy.pid)
+
+            with accepted, cut_off_first_node(fleet, "in out", "raft"):
+                fleet.expect_new_rules("while the node is cut off")
+                expect("the session is closed", any(select.select([session], [], [], 0)), False)
+                fleet.query("eu", "revoke", "account", "shop/job")
+                eventually("the session is closed", lambda: any(select.select([session], [], [], 0)))
 
 
 def check_paused(fleet: Fleet) -> None:

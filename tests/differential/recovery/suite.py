@@ -41,6 +41,7 @@ GROUPS: Groups[Fleet] = {
         },
         "peer-of-cut-off": partitions.check_peer,
         "paused": partitions.check_paused,
+        "replaced-process": partitions.check_replaced_process,
         "no-majority": partitions.check_no_majority,
     },
     "files": {

@@ -5,6 +5,7 @@ import json
 import select
 import signal
 import socket
+import time
 from functools import partial
 
 from differential.checks import eventually, expect
@@ -29,6 +30,8 @@ def check_reconfiguration(site: Site) -> None:
         site.kill(site.regions["eu"].registry)
         edit_config(client, f'upstream = [{{listen = "127.0.0.1:{added.port}", service = "pay.shop", port = 80}}]')
         eventually("the view is saved", lambda: b"v2" in (site.directory / client.name / "view").read_bytes())
+        # The later change is saved up to half a second after that.
+        time.sleep(1)
         for daemon in (client, server, site.regions["eu"].gateway):
             site.hot_restart(daemon)
         stream = OpenStream(added)
@@ -77,8 +80,14 @@ def check_maintenance(site: Site) -> None:
     site.start_server()
     ingress, _ = site.add_ingress()
     health, registry = partial(fetch_page, ingress.admin, "/healthz"), site.regions["eu"].registry
+    marker = site.directory / ingress.name / "maintenance"
+    marker.with_suffix(".new").mkdir()
     site.cli("eu", "endpoints", "maintenance", ingress.name)
     eventually("/healthz", health, (503, "maintenance\n"))
+    eventually("the first save fails", lambda: "maintenance state could not be saved" in ingress.log.read_text())
+    marker.with_suffix(".new").rmdir()
+    eventually("the save is repeated", marker.exists)
+
     site.hot_restart(ingress)
     expect("/healthz after a hot restart", health(), (503, "maintenance\n"))
 
