@@ -1,6 +1,6 @@
 //! How an application treats requests, for the lab's applications and for the simulated ones. Deterministic, no I/O.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use mesh::route::rendezvous::{hash_to_fraction, stable_hash};
 
@@ -9,6 +9,8 @@ pub(super) const MAIN_PATH: &str = "/pay.Pay/Charge";
 pub(super) const REPORT_PATH: &str = "/pay.Pay/Report";
 pub(super) const FAILING_PATH: &str = "/fail";
 const LONG_POLL: Duration = Duration::from_secs(8);
+const WARM_REQUESTS: usize = 50;
+const CACHE_TIME: Duration = Duration::from_secs(20);
 
 /// Which requests wait until the behavior changes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -48,6 +50,10 @@ pub(super) struct Behavior {
     pub(super) http_status: u16,
     /// The status of a gRPC error.
     pub(super) grpc_status: u16,
+    /// The share of requests that ask for something that no replica has.
+    pub(super) not_found_share: f64,
+    /// The further delay while its cache is cold, which it is until it has had [`WARM_REQUESTS`] within [`CACHE_TIME`].
+    pub(super) cold_delay_ms: u64,
     pub(super) hang: Hang,
     pub(super) long_poll_share: f64,
     /// The share of requests that get a response at once, without a worker.
@@ -89,6 +95,8 @@ impl Behavior {
         error_share: 0.0,
         http_status: 500,
         grpc_status: 14,
+        not_found_share: 0.0,
+        cold_delay_ms: 0,
         hang: Hang::Nothing,
         long_poll_share: 0.0,
         cached_share: 0.0,
@@ -121,12 +129,34 @@ pub(super) struct Workers {
     free_at: Vec<Duration>,
     /// When the rate limit will have paid for all requests so far.
     paid_at: Duration,
+    /// When each entry of the cache was filled.
+    cache: VecDeque<Duration>,
 }
 
 impl Workers {
+    /// Returns the further delay of a request.
+    fn use_cache(&mut self, behavior: &Behavior, now: Duration) -> u64 {
+        self.cache.push_front(now);
+        self.cache
+            .truncate(if behavior.cold_delay_ms > 0 { WARM_REQUESTS } else { 0 });
+        let is_warm = self
+            .cache
+            .get(WARM_REQUESTS - 1)
+            .is_some_and(|at| now < *at + CACHE_TIME);
+        if is_warm { 0 } else { behavior.cold_delay_ms }
+    }
+
     /// Starts a request, and returns when and how it ends.
     pub(super) fn start(&mut self, behavior: &Behavior, execution: &Execution, now: Duration) -> (Duration, Reply) {
+        let first = Execution {
+            number: 0,
+            ..*execution
+        };
         let reply = match behavior.http_status {
+            _ if first.draw(5) < behavior.not_found_share => Reply::Error {
+                http_status: 404,
+                grpc_status: 5,
+            },
             _ if execution.path != FAILING_PATH && execution.draw(1) >= behavior.error_share => Reply::Success,
             200 => Reply::CutOff,
             http_status => Reply::Error {
@@ -135,7 +165,7 @@ impl Workers {
             },
         };
         let stretch = |ms| Duration::from_millis(ms).mul_f64(1.0 + behavior.jitter * (2.0 * execution.draw(2) - 1.0));
-        let delay = stretch(behavior.delay_ms);
+        let delay = stretch(behavior.delay_ms + self.use_cache(behavior, now));
         if execution.draw(3) < behavior.long_poll_share {
             return (now + LONG_POLL, reply);
         }

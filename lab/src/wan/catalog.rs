@@ -2,6 +2,8 @@
 
 mod applications;
 mod drills;
+mod recovery;
+mod refusals;
 mod shrunk;
 mod tools;
 
@@ -43,6 +45,8 @@ pub fn scenarios() -> Vec<Scenario> {
         policies(),
         outages(),
         applications::scenarios(),
+        refusals::scenarios(),
+        recovery::scenarios(),
         shrunk::scenarios(),
     ];
     groups.concat()

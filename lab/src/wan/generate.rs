@@ -15,6 +15,8 @@ use super::{
 
 /// The time between two changes, of which the second half is compared with the best split.
 const PHASE_SECONDS: u32 = 2 * REACTION_SECONDS;
+/// Tests name seeds up to this one, so their scenarios must not change.
+const FIXED_SEED_MAX: u32 = 1_000;
 
 fn pick<T: Copy>(random: &mut Rng, choices: &[T]) -> T {
     choices[random.usize(..choices.len())]
@@ -35,6 +37,9 @@ pub fn generate_scenario(seed: u32) -> anyhow::Result<Scenario> {
     generate_load(&mut scenario, random);
     if !seed.is_multiple_of(5) {
         generate_changes(&mut scenario, random);
+    }
+    if seed > FIXED_SEED_MAX && scenario.relays == 0 {
+        generate_refusals(&mut scenario, random);
     }
     describe_and_judge(scenario)
 }
@@ -123,6 +128,25 @@ fn generate_changes(scenario: &mut Scenario, random: &mut Rng) {
         };
         failed.push(region);
         scenario.events.push((second, event));
+    }
+}
+
+/// Adds client errors: a share that is usual everywhere, and standbys that have nothing else. A region with clients of
+/// its own gets no such defect, because those cannot tell it from their own bad requests.
+fn generate_refusals(scenario: &mut Scenario, random: &mut Rng) {
+    let not_found_share = pick(random, &[0.0, 0.0, 0.02, 0.3]);
+    let statuses = pick(random, &[(401, 16), (403, 7), (404, 5)]);
+    let is_broken = Region::ALL.map(|region| scenario.clients.iter().all(|it| it.region != region) && random.bool());
+
+    let changed = scenario.events.iter_mut().filter_map(|(_, event)| match event {
+        Event::Behave(Replicas::In(region) | Replicas::First(_, region), behavior) => Some((*region, behavior)),
+        _ => None,
+    });
+    for (region, behavior) in Region::ALL.into_iter().zip(&mut scenario.behaviors).chain(changed) {
+        behavior.not_found_share = not_found_share;
+        if is_broken[region.index()] {
+            (behavior.error_share, (behavior.http_status, behavior.grpc_status)) = (1.0, statuses);
+        }
     }
 }
 

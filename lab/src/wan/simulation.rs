@@ -1,5 +1,5 @@
 //! Runs a scenario in virtual time, thousands of times faster than the lab. The plan, the controller, the pool of
-//! outcomes, outlier detection, load balancing and the servers' limits are the product's own code. The network and the
+//! outcomes, outlier detection, load balancing, retries and the servers' limits are the product's own code. The network and the
 //! request path around them are models.
 
 mod proxy;
@@ -66,6 +66,8 @@ pub(super) fn simulate(scenario: &Scenario, routing: Routing<'_>) -> anyhow::Res
     if !scenario.can_be_simulated() {
         bail!("scenario {} runs only in the lab", scenario.name);
     }
+    // The load balancers draw from it.
+    fastrand::seed(!u64::from(scenario.seed));
     let mut world = World::new(scenario, routing)?;
     while let Some(Reverse((now, step))) = world.queue.pop() {
         world.now = now;

@@ -2,6 +2,8 @@
 //! query and the time. Shared by live traffic, DNS ordering, `isthmus why` and the simulator. The proxy's `outbound`
 //! module does the I/O. Deterministic, no I/O.
 
+#[doc(hidden)]
+pub mod balance;
 mod client;
 mod cluster_ip;
 mod delivery;

@@ -1,11 +1,10 @@
-//! Mesh endpoints: load balancing, connection pools, health and outlier detection, and a single attempt of a request.
+//! Mesh endpoints: connection pools, health and outlier detection, and a single attempt of a request.
 
 pub(crate) mod backend_tls;
 pub(crate) mod dial;
 pub(crate) mod direct;
 pub(crate) mod endpoint;
 pub(crate) mod health;
-pub(crate) mod load_balancer;
 pub(crate) mod open_connections;
 pub(crate) mod outcome;
 pub(crate) mod outlier_detection;

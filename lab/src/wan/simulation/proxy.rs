@@ -1,15 +1,16 @@
 //! One route of a client's proxy: the real plan, controller, outlier detection and load balancing, with a model of the
 //! code that connects them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use fastrand::Rng;
 use mesh::{
     model::{EndpointId, ServiceName, Timestamp, View, WorkloadId},
-    quota::gate::Fallback,
     route::{
-        ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteCandidate, RouteQuery,
-        RouteSource, TierKey, TierSteering, build_plan,
+        ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteQuery, RouteSource, TierKey,
+        TierSteering,
+        balance::testing::{SimulatedBalancer, SimulatedStats, build_balancer},
+        build_plan,
         eject::{EjectionConfig, FailureKind, OutlierDetector},
         outcome::{
             AttemptOutcome, AttemptPhase, EndpointHistories, OutcomeController, OutcomeEvent, OutcomePool,
@@ -26,33 +27,21 @@ use crate::wan::topology::{Region, Replica};
 /// The proxy's constants of the same names.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 const SAMPLE_BURST: Duration = Duration::from_millis(80);
-const SPILLOVER_ATTEMPTS_PER_TIER: usize = 2;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(3_333);
 const EARLY_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a proxy knows about one endpoint.
 struct Upstream {
     id: EndpointId,
-    region: Region,
     tier: TierKey,
     window: OutcomeWindow,
     sample_due: Duration,
-    detector: OutlierDetector,
-    load: EndpointLoad,
-}
-
-/// A tier of the current plan. Endpoints are identified by their position among all servers.
-struct PlannedTier {
-    key: TierKey,
-    share: f64,
-    steering: TierSteering,
-    members: Vec<(usize, f64)>,
 }
 
 /// What the proxy remembers of an attempt.
 #[derive(Clone, Copy)]
 pub(super) struct AttemptTicket {
-    began: Duration,
+    pub(super) began: Duration,
     number: u64,
     sample: Option<SampleId>,
 }
@@ -67,8 +56,8 @@ pub(super) struct ClientProxy {
     controller: OutcomeController,
     upstreams: Vec<Upstream>,
     positions: BTreeMap<EndpointId, usize>,
-    tiers: Vec<PlannedTier>,
-    reserve: Vec<usize>,
+    stats: Vec<Arc<SimulatedStats>>,
+    pub(super) balancer: Option<SimulatedBalancer>,
     is_plan_stale: bool,
     now: Duration,
     /// The requests since the rate was last updated, and when that was.
@@ -95,12 +84,9 @@ impl ClientProxy {
         for replica in servers {
             upstreams.push(Upstream {
                 id: replica.to_string().parse()?,
-                region: replica.region,
                 tier: TierKey::Region,
                 window: OutcomeWindow::default(),
                 sample_due: Duration::ZERO,
-                detector: OutlierDetector::default(),
-                load: EndpointLoad::default(),
             });
         }
         Ok(Self {
@@ -120,8 +106,8 @@ impl ClientProxy {
                 .map(|(at, it)| (it.id.clone(), at))
                 .collect(),
             upstreams,
-            tiers: Vec::new(),
-            reserve: Vec::new(),
+            stats: servers.iter().map(|_| Arc::default()).collect(),
+            balancer: None,
             is_plan_stale: true,
             now: Duration::ZERO,
             requests: (0.0, Duration::ZERO),
@@ -133,8 +119,9 @@ impl ClientProxy {
     }
 
     fn health(&self, at: usize) -> HealthState {
-        self.upstreams[at]
+        self.stats[at]
             .detector
+            .lock()
             .health_state(self.now, &RampConfig::default())
     }
 
@@ -158,22 +145,22 @@ impl ClientProxy {
             now: Timestamp(0),
         };
         let plan = build_plan(&query, &*self);
-        let position = |candidate: &RouteCandidate| self.positions[&candidate.endpoint.id];
-        let tiers = plan.tiers.iter().map(|tier| PlannedTier {
-            key: tier.key.clone(),
-            share: tier.share,
-            steering: tier.steering,
-            members: tier.candidates.iter().map(|it| (position(it), it.weight)).collect(),
-        });
-        (self.tiers, self.reserve) = (tiers.collect(), plan.reserve.iter().map(position).collect());
+        let position = |id: &EndpointId| self.positions[id];
         for candidate in plan.candidates() {
-            self.upstreams[position(candidate)].tier = candidate.tier.clone();
+            self.upstreams[position(&candidate.endpoint.id)].tier = candidate.tier.clone();
         }
         self.controller.set_plan(&plan, view, false);
+        self.balancer = Some(build_balancer(
+            &plan,
+            &self.controller,
+            &self.stats,
+            position,
+            fastrand::f64,
+        ));
         self.is_plan_stale = false;
     }
 
-    /// Picks the better of two endpoints among those of `members` that `is_usable`.
+    /// For a fixed split: picks the better of two endpoints among those of `members` that `is_usable`.
     pub(super) fn choose(
         &self,
         members: &[(usize, f64)],
@@ -188,7 +175,7 @@ impl ClientProxy {
         };
         let first = draw(None)?;
         let second = draw(Some(first.0)).unwrap_or(first);
-        let pair = [first, second].map(|(at, weight)| (&self.upstreams[at].load, weight));
+        let pair = [first, second].map(|(at, weight)| (&self.stats[at].load, weight));
         Some(if EndpointLoad::prefers_second(pair) {
             second.0
         } else {
@@ -196,123 +183,14 @@ impl ClientProxy {
         })
     }
 
-    /// Picks the endpoint for a first attempt or a retry. Mirrors `LoadBalancer::pick`.
-    pub(super) fn pick(
-        &self,
-        tried: &[usize],
-        is_last: bool,
-        stays_in_region: bool,
-        random: &mut Rng,
-    ) -> Option<usize> {
-        let drawn = pick_weighted(self.tiers.iter().map(|tier| tier.share), random.f64());
-        let was_tried = |tier: &PlannedTier| tier.members.iter().any(|(at, _)| tried.contains(at));
-        let mut tiers: Vec<_> = self.tiers.iter().enumerate().collect();
-        tiers.sort_by_key(|(at, tier)| {
-            let is_diverted = tier.steering.diverted.is_some() && !tried.is_empty();
-            (is_diverted, is_last && was_tried(tier), Some(*at) != drawn)
-        });
-        let home = tried
-            .first()
-            .filter(|_| stays_in_region)
-            .map(|at| self.upstreams[*at].region);
-        let is_allowed = |at: usize| !tried.contains(&at) && home.is_none_or(|it| it == self.upstreams[at].region);
-        let is_usable = |at: usize| is_allowed(at) && !self.upstreams[at].detector.is_ejected();
-        let found = tiers
-            .iter()
-            .find_map(|(_, tier)| self.choose(&tier.members, is_usable, random));
-        let all = self
-            .reserve
-            .iter()
-            .chain(self.tiers.iter().flat_map(|tier| tier.members.iter().map(|it| &it.0)));
-        found.or_else(|| all.copied().find(|at| is_allowed(*at)))
-    }
-
-    /// Picks the endpoint for a request that was returned. Mirrors `LoadBalancer::pick_spillover`.
-    pub(super) fn pick_spillover(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
-        let rank = |tier: &PlannedTier| match tier.steering.diverted {
-            Some(_) if random.f64() >= tier.steering.keep => self.controller.overflow_rank(&tier.key).map(Some),
-            _ => Some(None),
-        };
-        let has_room = |tier: &&PlannedTier| {
-            tier.members.iter().filter(|(at, _)| tried.contains(at)).count() < SPILLOVER_ATTEMPTS_PER_TIER
-        };
-        let open: Vec<_> = self.tiers.iter().filter(has_room).collect();
-        let mut ranked: Vec<_> = open
-            .iter()
-            .copied()
-            .map(rank)
-            .zip(&open)
-            .filter(|it| it.0.is_some())
-            .collect();
-        ranked.sort_by_key(|(rank, _)| *rank);
-        let is_usable = |at: usize| !tried.contains(&at) && !self.upstreams[at].detector.is_ejected();
-        let found = ranked
-            .iter()
-            .find_map(|(rank, tier)| Some((rank.flatten(), self.choose(&tier.members, is_usable, random)?)));
-        let is_degraded = |at: &usize| match self.health(*at) {
-            HealthState::Out { fault, .. } => fault == FailureKind::ErrorRate,
-            state => matches!(state, HealthState::Held { .. }),
-        };
-        let reserve = self.reserve.iter().copied().filter(is_degraded);
-        let reserve = reserve.filter(|at| !tried.contains(at) && !self.is_down(*at));
-        let rank = |at: usize| {
-            Some((
-                Some(self.controller.endpoint_overflow_rank(&self.upstreams[at].id)?),
-                at,
-            ))
-        };
-        found
-            .into_iter()
-            .chain(reserve.filter_map(rank))
-            .min_by_key(|(rank, _)| *rank)
-            .map(|(_, at)| at)
-    }
-
-    /// Mirrors `LoadBalancer::fallback`.
-    pub(super) fn fallback(&self, at: usize, tried: &[usize]) -> Fallback {
-        let is_open = |tier: &&PlannedTier| {
-            let used = tier.members.iter().filter(|it| it.0 == at || tried.contains(&it.0));
-            tier.steering.diverted.is_none() && used.count() < SPILLOVER_ATTEMPTS_PER_TIER.min(tier.members.len())
-        };
-        let mut open = self.tiers.iter().filter(is_open).peekable();
-        match open.peek().is_some() {
-            false => Fallback::Degraded,
-            true if self.upstreams[at].tier == TierKey::Zone && open.any(|tier| tier.key == TierKey::Region) => {
-                Fallback::Nearby
-            }
-            true => Fallback::Healthy,
-        }
-    }
-
     pub(super) fn keeps_retries_in_region(&self) -> bool {
         self.controller.has_errors_everywhere()
     }
 
-    pub(super) fn is_down(&self, at: usize) -> bool {
-        self.controller.is_down(&self.upstreams[at].tier)
-    }
-
-    pub(super) fn is_ejected(&self, at: usize) -> bool {
-        self.upstreams[at].detector.is_ejected()
-    }
-
-    fn is_in_use(&self, at: usize) -> bool {
-        let upstream = &self.upstreams[at];
-        !upstream.detector.is_ejected() && self.controller.steering(&upstream.tier).diverted.is_none()
-    }
-
-    /// The endpoint for a read that has waited for a stalled one since `ticket` began, if it should leave.
-    pub(super) fn leave_stalled(
-        &self,
-        tried: &[usize],
-        kind: RequestKind,
-        ticket: &AttemptTicket,
-        random: &mut Rng,
-    ) -> Option<usize> {
-        let at = *tried.last().filter(|at| !self.is_in_use(**at))?;
-        let timeout = self.controller.stall_timeouts(&self.upstreams[at].id)?.get(kind)?;
-        let other = (self.now >= ticket.began + timeout).then(|| self.pick(tried, true, false, random))?;
-        other.filter(|other| self.is_in_use(*other))
+    /// Whether a read has waited long enough for a stalled endpoint.
+    pub(super) fn has_stalled(&self, at: usize, kind: RequestKind, ticket: &AttemptTicket) -> bool {
+        let timeout = || self.controller.stall_timeouts(&self.upstreams[at].id)?.get(kind);
+        *self.stats[at].is_stalled.lock() && timeout().is_some_and(|timeout| self.now >= ticket.began + timeout)
     }
 
     pub(super) fn begin_attempt(
@@ -333,14 +211,15 @@ impl ClientProxy {
         });
         AttemptTicket {
             began: now,
-            number: upstream.load.begin(),
+            number: self.stats[at].load.begin(),
             sample,
         }
     }
 
     pub(super) fn record_headers(&mut self, at: usize, ticket: &mut AttemptTicket, phase: AttemptPhase, now: Duration) {
         let upstream = &mut self.upstreams[at];
-        upstream.load.record_latency(ticket.number, now - ticket.began);
+        self.stats[at].load.record_latency(ticket.number, now - ticket.began);
+        *self.stats[at].responded_at.lock() = now;
         if let Some(sample) = &mut ticket.sample {
             upstream.window.record_progress(sample, phase, now);
         }
@@ -349,7 +228,7 @@ impl ClientProxy {
     /// [`AttemptOutcome::InFlight`] stands for a refused connection.
     pub(super) fn finish_attempt(&mut self, at: usize, ticket: &AttemptTicket, outcome: AttemptOutcome, now: Duration) {
         let upstream = &mut self.upstreams[at];
-        upstream.load.end();
+        self.stats[at].load.end();
         if let Some(sample) = ticket.sample {
             let is_refused = outcome == AttemptOutcome::InFlight;
             upstream
@@ -358,24 +237,25 @@ impl ClientProxy {
         }
         match outcome {
             AttemptOutcome::Succeeded => {
-                upstream.load.record_completion(ticket.number);
-                self.is_plan_stale |= upstream.detector.is_ejected();
-                upstream.detector.record_success();
-                upstream
+                self.stats[at].load.record_completion(ticket.number);
+                self.is_plan_stale |= self.stats[at].detector.lock().is_ejected();
+                self.stats[at].detector.lock().record_success();
+                self.stats[at]
                     .detector
+                    .lock()
                     .record_last_resort_success(now, ticket.began, &RampConfig::default());
             }
             AttemptOutcome::Failed | AttemptOutcome::Rejected if !self.controller.has_shared_errors(&upstream.tier) => {
                 self.eject(at, FailureKind::Errors, now);
             }
-            AttemptOutcome::Shed => upstream.load.record_latency(ticket.number, Duration::MAX),
+            AttemptOutcome::Shed => self.stats[at].load.record_latency(ticket.number, Duration::MAX),
             AttemptOutcome::InFlight => self.eject(at, FailureKind::Connect, now),
             _ => {}
         }
     }
 
     fn eject(&mut self, at: usize, failure: FailureKind, now: Duration) {
-        let detector = &mut self.upstreams[at].detector;
+        let detector = &mut self.stats[at].detector.lock();
         self.is_plan_stale |= detector.record_failure(now, failure, true, 0.0, &EjectionConfig::default());
     }
 
@@ -417,7 +297,16 @@ impl ClientProxy {
         }
         for at in 0..self.upstreams.len() {
             let health = self.health(at);
-            let Upstream { detector, tier, .. } = &mut self.upstreams[at];
+            let (Upstream { id, tier, .. }, mut detector) = (&self.upstreams[at], self.stats[at].detector.lock());
+            let is_left = matches!(
+                health,
+                HealthState::Out {
+                    fault: FailureKind::Stalled,
+                    ..
+                }
+            ) || self.controller.steering(tier).diverted.is_some();
+            *self.stats[at].is_stalled.lock() = is_left && self.controller.stall_timeouts(id).is_some();
+
             match health {
                 HealthState::Out {
                     fault: FailureKind::Errors,

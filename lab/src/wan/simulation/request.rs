@@ -1,14 +1,20 @@
-//! The client's side of a simulated request: its attempts, retries and end. Mirrors the proxy's `RetryState`.
+//! The client's side of a simulated request: its attempts, retries and end.
 
 use std::time::Duration;
 
 use mesh::{
     quota::gate::{Admission, Fallback},
-    route::outcome::{AttemptOutcome, AttemptPhase, RequestKind},
+    route::{
+        balance::{
+            AttemptFailure, AttemptSequence,
+            testing::{SimulatedBalancer, SimulatedEndpoint},
+        },
+        outcome::{AttemptOutcome, AttemptPhase, RequestKind},
+    },
     traffic::{Reason, RequestResult},
 };
 
-use super::{Routing, Step, World, proxy::AttemptTicket};
+use super::{FixedSplit, Routing, Step, World, proxy::AttemptTicket};
 use crate::wan::{
     behavior::Reply,
     load::PlannedCall,
@@ -16,9 +22,8 @@ use crate::wan::{
     topology::{Protocol, Replica},
 };
 
-/// The proxy's limits for one request.
+/// The proxy's default.
 const ATTEMPTS_MAX: usize = 3;
-const SHED_MAX: usize = 16;
 
 /// What a client's proxy gets for one attempt.
 #[derive(Clone, Copy, Debug)]
@@ -39,15 +44,39 @@ pub(super) struct Call {
     parent: Option<usize>,
     /// That attempt is a guest.
     pub(super) is_guest: bool,
+    /// `None` under a fixed split, which needs only `tried`.
+    balancer: Option<SimulatedBalancer>,
+    sequence: AttemptSequence<SimulatedEndpoint>,
     tried: Vec<usize>,
     /// The latest attempt that was returned only to save it a short wait.
     pub(super) redirect: Option<usize>,
-    /// The attempts that were returned, and the first endpoint that did so.
-    shed: (usize, Option<usize>),
     /// The latest response of an application.
     response: Option<Response>,
     /// `None` once it has ended.
     attempt: Option<usize>,
+}
+
+impl Call {
+    fn pick_server(&mut self) -> Option<(usize, Fallback)> {
+        let balancer = self.balancer.as_ref().filter(|_| self.sequence.can_retry())?;
+        let endpoint = self.sequence.next_endpoint(balancer)?;
+        let picked = (endpoint.position, self.sequence.fallback(balancer, &endpoint));
+        self.sequence.tried.push(endpoint);
+        Some(picked)
+    }
+
+    /// Gives up the attempt that began at `began`, if there is a better endpoint.
+    fn leave_stalled(&mut self, began: Duration) -> bool {
+        let (Some(balancer), Some(current)) = (&self.balancer, self.sequence.tried.pop()) else {
+            return false;
+        };
+        let leaves = self.sequence.attempts_left() > 1 && self.sequence.choose_alternative(balancer, &current, began);
+        self.sequence.tried.push(current);
+        if leaves {
+            self.sequence.record_failure(AttemptFailure::Unresponsive(began));
+        }
+        leaves
+    }
 }
 
 /// Where an attempt is at its server.
@@ -79,7 +108,13 @@ pub(super) fn kind_of(call: &PlannedCall) -> RequestKind {
 
 impl World<'_> {
     pub(super) fn start_call(&mut self, proxy: usize, planned: PlannedCall, parent: Option<usize>) -> usize {
-        let call = self.calls.len();
+        if matches!(self.routing, Routing::Isthmus) {
+            let proxy = &mut self.proxies[proxy];
+            proxy.refresh_plan(&self.views[proxy.region.index()]);
+        }
+
+        let (call, mut sequence) = (self.calls.len(), AttemptSequence::default());
+        (sequence.max, sequence.offers_spillover) = (ATTEMPTS_MAX, true);
         self.calls.push(Call {
             proxy,
             planned,
@@ -89,73 +124,51 @@ impl World<'_> {
                 .is_some_and(|it| matches!(self.attempts[it].stage, Stage::Admitted(it, _) if it.is_guest())),
             tried: Vec::new(),
             redirect: None,
-            shed: (0, None),
+            balancer: self.proxies[proxy].balancer.clone(),
+            sequence,
             response: None,
             attempt: None,
         });
         self.proxies[proxy].count_request();
-        self.continue_call(call, false);
+        self.continue_call(call);
         call
     }
 
     /// Makes the next attempt, or ends the call if there is none.
-    fn continue_call(&mut self, index: usize, was_shed: bool) {
-        let call = &mut self.calls[index];
-        let (proxy, random) = (&mut self.proxies[call.proxy], &mut self.random);
-        let left = (ATTEMPTS_MAX + call.shed.0).saturating_sub(call.tried.len());
+    fn continue_call(&mut self, index: usize) {
         let next = match self.routing {
-            _ if left == 0 || call.shed.0 >= SHED_MAX => None,
-            Routing::Isthmus => {
-                proxy.refresh_plan(&self.views[proxy.region.index()]);
-                let stays = proxy.keeps_retries_in_region() && call.response.is_some();
-                match was_shed {
-                    true => proxy
-                        .pick_spillover(&call.tried, random)
-                        .filter(|at| call.redirect.is_none() || self.servers[*at].replica.region == proxy.region),
-                    false => proxy.pick(&call.tried, left == 1, stays, random).map(|other| {
-                        let last = call.tried.last().filter(|last| {
-                            call.response.is_some()
-                                && proxy.is_down(other)
-                                && !proxy.is_down(**last)
-                                && !proxy.is_ejected(**last)
-                        });
-                        last.copied().unwrap_or(other)
-                    }),
-                }
-            }
-            Routing::Fixed(splits) => {
-                let seconds = self.now.as_secs_f64() + self.recording.start;
-                let split = splits.iter().rfind(|it| f64::from(it.0) <= seconds).or(splits.first());
-                let weights = split.map_or(&[][..], |(_, weights)| &weights[proxy.region.index()]);
-                let weight = |replica: Replica| match proxy.hop {
-                    hop if hop != replica.hop => None,
-                    0 => weights.iter().find(|it| it.0 == replica).map(|it| it.1),
-                    _ => (replica.region == proxy.region).then_some(1.0),
-                };
-                let servers = self.servers.iter().enumerate();
-                let members: Vec<_> = servers.filter_map(|(at, it)| Some((at, weight(it.replica)?))).collect();
-                let region = |at: usize| self.servers[at].replica.region;
-                // The weights decide the region, and load balancing the replica.
-                let untried = |at: usize| !call.tried.contains(&at);
-                let weights = members.iter().map(|(at, weight)| weight * f64::from(untried(*at)));
-                let drawn = mesh::route::pick::pick_weighted(weights, random.f64()).map(|it| region(members[it].0));
-                proxy.choose(&members, |at| untried(at) && Some(region(at)) == drawn, random)
-            }
+            Routing::Isthmus => self.calls[index].pick_server(),
+            Routing::Fixed(splits) => self.pick_by_split(index, splits).map(|it| (it, Fallback::None)),
         };
-        let may_reuse = left > 0 && !was_shed && (call.response.is_some() || call.shed.0 > 0 && call.shed.1.is_none());
-        let reused = call.tried.first().copied().filter(|_| may_reuse);
-        let last_resort = call.shed.1.filter(|_| was_shed || call.response.is_none());
-        match (next.or(reused), last_resort) {
-            (Some(server), _) => self.start_attempt(index, server, matches!(self.routing, Routing::Isthmus)),
-            (None, Some(server)) => {
-                call.shed.1 = None;
-                self.start_attempt(index, server, false);
-            }
-            (None, None) => self.end_call(index),
+        match next {
+            Some((server, fallback)) => self.start_attempt(index, server, fallback),
+            None => self.end_call(index),
         }
     }
 
-    fn start_attempt(&mut self, call: usize, server: usize, can_spill: bool) {
+    fn pick_by_split(&mut self, index: usize, splits: &[FixedSplit]) -> Option<usize> {
+        let call = Some(&self.calls[index]).filter(|call| call.tried.len() < ATTEMPTS_MAX)?;
+        let (proxy, random) = (&self.proxies[call.proxy], &mut self.random);
+        let seconds = self.now.as_secs_f64() + self.recording.start;
+        let split = splits.iter().rfind(|it| f64::from(it.0) <= seconds).or(splits.first());
+        let weights = split.map_or(&[][..], |(_, weights)| &weights[proxy.region.index()]);
+        let weight = |replica: Replica| match proxy.hop {
+            hop if hop != replica.hop => None,
+            0 => weights.iter().find(|it| it.0 == replica).map(|it| it.1),
+            _ => (replica.region == proxy.region).then_some(1.0),
+        };
+        let servers = self.servers.iter().enumerate();
+        let members: Vec<_> = servers.filter_map(|(at, it)| Some((at, weight(it.replica)?))).collect();
+        let region = |at: usize| self.servers[at].replica.region;
+        // The weights decide the region, and load balancing the replica.
+        let untried = |at: usize| !call.tried.contains(&at);
+        let weights = members.iter().map(|(at, weight)| weight * f64::from(untried(*at)));
+        let drawn = mesh::route::pick::pick_weighted(weights, random.f64()).map(|it| region(members[it].0));
+        let next = proxy.choose(&members, |at| untried(at) && Some(region(at)) == drawn, random);
+        next.or(call.response.and(call.tried.first().copied()))
+    }
+
+    fn start_attempt(&mut self, call: usize, server: usize, fallback: Fallback) {
         let (attempt, Call { proxy, planned, .. }) = (self.attempts.len(), &self.calls[call]);
         let proxy = &mut self.proxies[*proxy];
         let delay = proxy.region.round_trip(self.servers[server].replica.region) / 2 + Duration::from_micros(200);
@@ -163,13 +176,9 @@ impl World<'_> {
             call,
             server,
             delay,
-            fallback: if can_spill {
-                proxy.fallback(server, &self.calls[call].tried)
-            } else {
-                Fallback::None
-            },
+            fallback,
             stage: Stage::Sent,
-            ticket: proxy.begin_attempt(server, kind_of(planned), !can_spill, self.now),
+            ticket: proxy.begin_attempt(server, kind_of(planned), fallback == Fallback::None, self.now),
         });
         self.waiting_reads.extend(planned.is_get.then_some(attempt));
         self.calls[call].tried.push(server);
@@ -215,15 +224,18 @@ impl World<'_> {
             },
         );
         let call = &mut self.calls[attempt.call];
-        let was_shed = attempt.fallback != Fallback::None && result.outcome() == AttemptOutcome::Shed;
-        if was_shed {
-            call.shed = (call.shed.0 + 1, call.shed.1.or(Some(attempt.server)));
-        } else if !result.is_unprocessed() {
+        call.sequence.was_redirected = call.redirect.is_some();
+        call.sequence
+            .record_response(result, || attempt.fallback != Fallback::None);
+        if !result.is_unprocessed() {
             call.response = Some(response);
+            if self.proxies[call.proxy].keeps_retries_in_region() {
+                call.sequence.stay_in_region();
+            }
         }
         let is_retriable = call.planned.is_get && result.is_gateway_error() && !response.is_final;
         match result.is_unprocessed() || is_retriable {
-            true => self.continue_call(attempt.call, was_shed),
+            true => self.continue_call(attempt.call),
             false => self.end_call(attempt.call),
         }
     }
@@ -252,15 +264,14 @@ impl World<'_> {
         let mut waiting = std::mem::take(&mut self.waiting_reads);
         waiting.retain(|attempt| self.is_current(*attempt));
         for index in &waiting {
-            let (attempt, call) = (self.attempts[*index], &self.calls[self.attempts[*index].call]);
+            let attempt = self.attempts[*index];
+            let call = &mut self.calls[attempt.call];
             if call.proxy == proxy
-                && call.tried.len() < ATTEMPTS_MAX + call.shed.0
-                && let kind = kind_of(&call.planned)
-                && let Some(other) =
-                    self.proxies[proxy].leave_stalled(&call.tried, kind, &attempt.ticket, &mut self.random)
+                && self.proxies[proxy].has_stalled(attempt.server, kind_of(&call.planned), &attempt.ticket)
+                && call.leave_stalled(attempt.ticket.began)
             {
                 self.cancel_attempt(*index);
-                self.start_attempt(attempt.call, other, true);
+                self.continue_call(attempt.call);
             }
         }
         self.waiting_reads.append(&mut waiting);
@@ -270,7 +281,7 @@ impl World<'_> {
         let call = &self.calls[index];
         let replica = call.response.and_then(|response| response.replica);
         let failure = match call.response.map(|response| response.result) {
-            Some(result) if result.outcome() == AttemptOutcome::Succeeded => None,
+            Some(result) if (result.status, result.grpc, result.reason) == (200, None, None) => None,
             Some(result) => Some(result.failure_name().unwrap_or("rejected")),
             None => Some("no capacity"),
         };

@@ -11,6 +11,7 @@ use super::{
     parallelism::KindRole,
     rejection::RejectionLimit,
 };
+pub use crate::route::balance::Fallback;
 use crate::{route::outcome::RequestKind, traffic::AttemptOutcome};
 
 /// How long a request of this region waits that has a healthy fallback, and any request that has a degraded one.
@@ -39,18 +40,6 @@ pub struct CallerClass {
     /// The client is in this region.
     pub is_local: bool,
     pub fallback: Fallback,
-}
-
-/// Where the client's proxy will send a request that is returned. The worse that is, the longer the request waits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fallback {
-    /// Another zone of the same region.
-    Nearby,
-    Healthy,
-    /// At best an endpoint that loses requests.
-    Degraded,
-    /// The request cannot go elsewhere.
-    None,
 }
 
 /// A request that the application is processing. Pass it to [`AdmissionGate::finish`].

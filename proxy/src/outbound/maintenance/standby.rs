@@ -10,7 +10,10 @@ use mesh::route::RouteTarget;
 
 use crate::outbound::{
     routing::{route::OutboundRoute, state::OutboundState},
-    upstream::{endpoint::RouteEndpoint, load_balancer::RouteTier, pool::EndpointPool},
+    upstream::{
+        endpoint::{RouteEndpoint, RouteTier},
+        pool::EndpointPool,
+    },
 };
 
 /// After failures, up to this many rounds of maintenance pass between attempts: about a minute.

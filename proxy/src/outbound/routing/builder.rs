@@ -24,9 +24,8 @@ use crate::{
             backend_tls::BackendTlsTable,
             dial::{TrackedGateway, UpstreamEndpoint},
             direct::DirectUpstream,
-            endpoint::{LocalityTierMetrics, RouteEndpoint},
+            endpoint::{LoadBalancer, LocalityTierMetrics, RouteEndpoint, RouteTier},
             health::HealthTracker,
-            load_balancer::{LoadBalancer, RouteTier},
             outlier_detection::{self, OutlierDetector},
             pool::EndpointPool,
         },
@@ -203,7 +202,8 @@ impl RouteBuilder {
                 .as_ref()
                 .filter(|_| route::has_session_affinity(entry, view.region()));
             let timeout = route::find_affinity_timeout(entry, view.region());
-            balancer.assign_own_session(self.seed, timeout, previous.map(|previous| &previous.balancer));
+            let (previous, started) = (previous.map(|previous| &previous.balancer), self.health.started);
+            balancer.assign_own_session(self.seed, timeout, previous, Box::new(move || started.elapsed()));
         }
         if let Some(steering) = cache.steering.get_mut(&target) {
             steering.retain_samplers(&balancer);
@@ -259,9 +259,10 @@ impl RouteBuilder {
                 absent,
                 algorithm,
                 *rank,
+                fastrand::f64,
             ));
         }
-        LoadBalancer::new(plan, tiers, reserve)
+        LoadBalancer::new(plan, tiers, reserve, fastrand::f64)
     }
 
     /// Keeps at most `limit` candidates, chosen by hash. Each client of a large service then needs only a few
@@ -338,11 +339,6 @@ impl RouteBuilder {
             let metrics = cache.metrics.entry((service.clone(), tier.clone()));
             let metrics =
                 metrics.or_insert_with(|| Arc::new(LocalityTierMetrics::new(&self.metrics, service, region, tier)));
-            let takes_overflow = outliers.is_none()
-                && matches!(
-                    candidate.reason,
-                    RankReason::Ejected(eject::FailureKind::ErrorRate, _) | RankReason::Held(_)
-                );
             Arc::new(RouteEndpoint {
                 upstream: Arc::new(UpstreamEndpoint {
                     endpoint: Arc::clone(endpoint),
@@ -361,15 +357,9 @@ impl RouteBuilder {
                 edge: self
                     .telemetry
                     .outbound_metrics(service, target.protocol, Some(endpoint)),
-                tier: tier.clone(),
-                weight: candidate.weight,
+                standing: route::balance::EndpointStanding::new(candidate, &steering.controller, outliers.is_some()),
                 sampler: target.protocol.is_http().then(|| steering.sampler(id)),
                 ejects_for_errors: uses_errors && !steering.controller.has_shared_errors(tier),
-                is_tier_down: steering.controller.is_down(tier),
-                overflow_rank: steering
-                    .controller
-                    .endpoint_overflow_rank(id)
-                    .filter(|_| takes_overflow),
             })
         }
     }

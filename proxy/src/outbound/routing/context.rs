@@ -74,7 +74,7 @@ impl RequestContext {
     }
 
     pub(crate) fn edge_metrics<'a>(&'a self, telemetry: &'a ProxyTelemetry, is_tunnel: bool) -> &'a EdgeMetrics {
-        match (self.attempts.tried.last(), &self.route) {
+        match (self.attempts.sequence.tried.last(), &self.route) {
             (Some(endpoint), _) => &endpoint.edge,
             (None, Some(route)) => &route.no_endpoint_edge,
             (None, None) if self.is_outside => telemetry.external_host_metrics(is_tunnel),
@@ -91,13 +91,21 @@ impl RequestContext {
         let attempts = &self.attempts;
         telemetry.record_request(over, trace, || RequestDetails {
             service: self.route.as_ref().map_or(telemetry.unrouted().0, |route| &route.label),
-            upstream: attempts.tried.last().map(|endpoint| &*endpoint.upstream.endpoint),
+            upstream: attempts
+                .sequence
+                .tried
+                .last()
+                .map(|endpoint| &*endpoint.upstream.endpoint),
             caller: telemetry.principal().into(),
             rule: self.rule.as_deref(),
             has_personal_data: self.rule_has_personal_data
                 || self.route.as_ref().is_some_and(|it| it.has_personal_data),
-            attempts: attempts.tried.len(),
-            repeats: attempts.tried.len().saturating_sub(attempts.unprocessed_attempts + 1),
+            attempts: attempts.sequence.tried.len(),
+            repeats: attempts
+                .sequence
+                .tried
+                .len()
+                .saturating_sub(attempts.unprocessed_attempts + 1),
             last_error: attempts.last_error.as_deref(),
         });
     }

@@ -171,11 +171,16 @@ pub(crate) fn report_request(
     let attempts = &context.attempts;
     response.headers_at = attempts.headers_at.map(|at| (started, at));
     response.is_body_abandoned = context.is_body_abandoned;
-    if attempts.tried.last().is_some_and(|last| attempts.has_shed(last)) {
+    if attempts
+        .sequence
+        .tried
+        .last()
+        .is_some_and(|last| attempts.has_shed(last))
+    {
         response.mark_queued();
     }
     if is_failed
-        && let Some(endpoint) = attempts.tried.last()
+        && let Some(endpoint) = attempts.sequence.tried.last()
         && let Some(cause) = connections.find_close(&endpoint.upstream.endpoint.id, started.elapsed())
     {
         response.mark_closed_by(cause);
@@ -192,7 +197,7 @@ pub(crate) fn report_request(
         response,
         aborted_by: context.aborted_by,
     };
-    completed.edge.record_attempts(attempts.tried.len());
+    completed.edge.record_attempts(attempts.sequence.tried.len());
     attempts.record_spillover();
     context.record_telemetry(&shared.telemetry, &completed, trace);
 }

@@ -18,7 +18,7 @@ use crate::{
     outbound::{
         local_reply::OutboundError,
         policy::{retry_budget::RetryBudget, traffic_policy::TrafficPolicyState},
-        upstream::load_balancer::LoadBalancer,
+        upstream::endpoint::LoadBalancer,
     },
     telemetry::EdgeMetrics,
 };

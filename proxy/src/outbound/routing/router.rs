@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{HeaderValue, header::SET_COOKIE};
 use mesh::{
-    route::{RouteTarget, eject::MonotonicTime, outcome::AttemptOutcome},
+    route::{RouteTarget, balance::RetryEndpointExclusion, eject::MonotonicTime, outcome::AttemptOutcome},
     rules::{LbAlgorithm, RouteRetryPolicy, RouteRule},
     traffic::RequestResult,
 };
@@ -31,7 +31,6 @@ use crate::{
         },
         upstream::{
             endpoint::RouteEndpoint,
-            load_balancer::RetryEndpointExclusion,
             outcome::{self, AttemptError},
             pool::ConnectionLease,
             replay::ReplayBody,
@@ -87,7 +86,7 @@ impl Router<'_> {
         let mut active = ActiveRequest::new(self, call, body, deadline, hash, now, context);
         active.attempt_with_retries(call, now, respond).await?;
         let response = active.take_response(call, cookie)?;
-        let Some(endpoint) = active.attempts.tried.last() else {
+        let Some(endpoint) = active.attempts.sequence.tried.last() else {
             return Err(active.build_error(None).into());
         };
         let (client, body) = (&self.local.upstream, &mut active.body);
@@ -110,7 +109,10 @@ impl Router<'_> {
             stall
                 .timed_out(|| call.kind(), self.local.shared.health.started + began)
                 .await;
-            if attempts.choose_alternative(&self.route.balancer, endpoint, began) {
+            if attempts
+                .sequence
+                .choose_alternative(&self.route.balancer, endpoint, began)
+            {
                 break;
             }
         }
@@ -163,8 +165,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             trace.has_personal_data = context.rule_has_personal_data || router.route.has_personal_data;
         }
         let limiter = RetryLimiter::new(call, router.retry_policy(), router.budget, breaker, now);
-        context.attempts.max = limiter.attempts_max(router.local.shared.settings.load().tries_max);
-        context.attempts.key = hash;
+        context.attempts.sequence.max = limiter.attempts_max(router.local.shared.settings.load().tries_max);
+        context.attempts.sequence.key = hash;
         Self {
             router,
             limiter,
@@ -194,10 +196,10 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if local.shared.telemetry.serves_guest() {
             call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
         }
-        let mut next = self.attempts.next_endpoint(&route.balancer, call);
+        let mut next = self.attempts.sequence.next_endpoint(&route.balancer);
         while let Some(mut endpoint) = next {
             if let Some(trace) = &mut self.trace {
-                if let Some(previous) = self.attempts.tried.last() {
+                if let Some(previous) = self.attempts.sequence.tried.last() {
                     let error = self.attempts.last_error.as_deref();
                     trace.end_failed_attempt(&call.head.method, &previous.upstream.endpoint, error);
                 }
@@ -208,17 +210,17 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                 self.router.waiting.pause();
             }
             self.announce_deadline(call);
-            self.attempts.announce_fallback(&route.balancer, &endpoint, call);
+            self.attempts.announce_attempt(&route.balancer, &endpoint, call);
             let result = self.attempt(&mut endpoint, call, began, respond).await;
             let Some(retries) = self.on_result(endpoint, result, began)? else {
                 break;
             };
-            next = self.attempts.next_endpoint(&route.balancer, call);
+            next = self.attempts.sequence.next_endpoint(&route.balancer);
             if next.is_none() {
                 break;
             }
-            if self.router.retry_policy().is_some() && !self.attempts.was_shed {
-                let (attempts, is_uploaded) = (self.attempts.tried.len(), self.body.is_end_stream());
+            if self.router.retry_policy().is_some() && !self.attempts.sequence.was_shed {
+                let (attempts, is_uploaded) = (self.attempts.sequence.tried.len(), self.body.is_end_stream());
                 let (limiter, timed_out) = (&self.limiter, |waited| OutboundError::timed_out(&route.label, waited));
                 Box::pin(limiter.wait_backoff(attempts, &mut self.deadline, is_uploaded, respond, timed_out)).await?;
             }
@@ -236,7 +238,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let has_rule = per_try.is_some() || timeout.is_some_and(|timeout| !timeout.is_zero());
         // Earlier attempts have used up a part of the client's own deadline.
         let has_limit = self.deadline.has_limit();
-        if has_rule || has_limit || !self.attempts.tried.is_empty() {
+        if has_rule || has_limit || !self.attempts.sequence.tried.is_empty() {
             let is_grpc = call.is_grpc && (has_rule || !has_limit);
             self.deadline.announce(per_try, is_grpc, &mut call.head.headers);
         }
@@ -260,7 +262,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if let Some(delay) = self.hedge_delay(call) {
             return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
         }
-        let (balancer, has_retry) = (&self.router.route.balancer, self.attempts.attempts_left() > 1);
+        let (balancer, has_retry) = (&self.router.route.balancer, self.attempts.sequence.attempts_left() > 1);
         // A paused server may still respond, which beats an error. Behind a gateway, the fault may be the gateway's.
         let should_leave =
             |lease: &ConnectionLease| has_retry && (lease.gateway().is_some() || balancer.has_alternative(endpoint));
@@ -279,7 +281,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     /// Only the first attempt is hedged.
     fn hedge_delay(&self, call: &ProxyRequest) -> Option<Duration> {
         let state = self.router.route.traffic_policy.as_ref();
-        let state = state.filter(|_| self.attempts.tried.is_empty())?;
+        let state = state.filter(|_| self.attempts.sequence.tried.is_empty())?;
         state.hedge_delay(call, &self.body)
     }
 
@@ -296,8 +298,9 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             let tried = std::slice::from_ref(endpoint);
             let avoid = self
                 .attempts
+                .sequence
                 .avoidance(&route.balancer, endpoint, RetryEndpointExclusion::Nothing);
-            let other = route.balancer.pick(self.attempts.key, tried, avoid);
+            let other = route.balancer.pick(self.attempts.sequence.key, tried, avoid);
             let started = local.shared.health.started;
             let other = other.filter(|_| self.limiter.try_acquire(RetryDecision::Charged, started))?;
             local.shared.metrics.hedges.increment(1);
@@ -305,7 +308,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         };
         let (first, timeouts) = ((Arc::clone(endpoint), delay), (&mut self.deadline, per_try));
         let hedged = hedge::send_hedged(&local.upstream, first, second, call, &mut self.body, timeouts, respond).await;
-        self.attempts.tried.extend(hedged.other);
+        self.attempts.sequence.tried.extend(hedged.other);
         *endpoint = hedged.endpoint;
         hedged.result
     }
@@ -320,7 +323,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let (shared, route) = (&self.router.local.shared, self.router.route);
         match &result {
             // A short wait is no reason to leave the region.
-            Ok(response) if response.is_redirect() => self.attempts.was_redirected = true,
+            Ok(response) if response.is_redirect() => self.attempts.sequence.was_redirected = true,
             Ok(response) => {
                 if let Some(state) = &route.traffic_policy {
                     state.record_latency(shared.health.started.elapsed().saturating_sub(began));
@@ -341,21 +344,21 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             .map_or_else(AttemptError::is_unprocessed, |it| it.result.is_unprocessed());
         self.attempts.unprocessed_attempts += usize::from(is_unprocessed);
         if route.keeps_retries_in_region && result.is_ok() && !is_unprocessed {
-            self.attempts.stay_in_region();
+            self.attempts.sequence.stay_in_region();
         }
-        self.attempts.tried.push(endpoint);
+        self.attempts.sequence.tried.push(endpoint);
         let decision = self.limiter.decide(result.as_ref().map(|it| (&it.head, it.result)));
         let mut may_retry = decision != RetryDecision::Stop && self.body.can_replay();
         match result {
             Ok(response) => {
                 self.attempts.record_response(&response);
-                may_retry &= self.attempts.can_retry();
+                may_retry &= self.attempts.sequence.can_retry();
                 // The response stays as a fallback, but the next attempt needs the rest of the request body.
                 self.last_response = Some(if may_retry { response.without_upload() } else { response });
             }
             Err(error) => {
                 self.attempts.record_error(error, &route.label, began)?;
-                may_retry &= self.attempts.can_retry();
+                may_retry &= self.attempts.sequence.can_retry();
             }
         }
         if !may_retry || !self.limiter.try_acquire(decision, shared.health.started) {
@@ -368,7 +371,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     /// Records how long the response took to start, or that the endpoint had no capacity.
     fn record_response_head(&mut self, endpoint: &RouteEndpoint, result: RequestResult, began: MonotonicTime) {
         if result.outcome() == AttemptOutcome::Shed {
-            let at = u32::try_from(self.attempts.tried.len()).unwrap_or(u32::MAX);
+            let at = u32::try_from(self.attempts.sequence.tried.len()).unwrap_or(u32::MAX);
             self.attempts.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
         }
         // A successful response has just set this time, which saves reading the clock.
@@ -396,7 +399,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Err(self.build_error(Some(reason)));
         }
         if let Some(backend) = self.router.backend {
-            let endpoint = self.attempts.tried.last().map(|it| &it.upstream.endpoint);
+            let endpoint = self.attempts.sequence.tried.last().map(|it| &it.upstream.endpoint);
             let upstream = endpoint.map(|it| (it.address, it.inbound_port).into());
             backend.apply_response_headers(&mut response.head, &call.head, upstream);
         }

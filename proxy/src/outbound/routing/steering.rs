@@ -16,7 +16,7 @@ use mesh::{
 use tracing::{info, warn};
 
 use super::route::OutboundRoute;
-use crate::outbound::upstream::{health::HealthTracker, load_balancer::LoadBalancer, sampler::OutcomeSampler};
+use crate::outbound::upstream::{endpoint::LoadBalancer, health::HealthTracker, sampler::OutcomeSampler};
 
 /// A route is evaluated for this long after its last request, since requests in flight can still become late.
 const ACTIVE_TIME: Duration = Duration::from_secs(10);
@@ -165,12 +165,12 @@ impl RouteSteering {
                 _ => None,
             };
             let is_default_ejection = ejection == Some(FailureKind::Errors) && upstream.outliers.is_none();
-            if is_default_ejection && self.controller.has_shared_errors(&endpoint.tier) {
+            if is_default_ejection && self.controller.has_shared_errors(&endpoint.standing.tier) {
                 stats.uneject();
                 self.is_changed = true;
             }
-            let is_left =
-                ejection == Some(FailureKind::Stalled) || self.controller.steering(&endpoint.tier).diverted.is_some();
+            let is_left = ejection == Some(FailureKind::Stalled)
+                || self.controller.steering(&endpoint.standing.tier).diverted.is_some();
             let timeouts = self
                 .controller
                 .stall_timeouts(&upstream.endpoint.id)

@@ -3,14 +3,22 @@
 use std::sync::Arc;
 
 use mesh::{
-    model::{RegionId, ServiceName},
+    model::{Endpoint, RegionId, ServiceName},
     ops::MetricsRegistry,
-    route::TierKey,
+    route::{
+        TierKey,
+        balance::{self, BalancedEndpoint, EndpointStanding},
+        eject::MonotonicTime,
+        pick::EndpointLoad,
+    },
 };
 use metrics::Counter;
 
 use super::{dial::UpstreamEndpoint, pool::EndpointPool, sampler::OutcomeSampler};
 use crate::{http::classes::StatusClassCounters, telemetry::EdgeMetrics};
+
+pub(crate) type LoadBalancer = balance::LoadBalancer<RouteEndpoint>;
+pub(crate) type RouteTier = balance::RouteTier<RouteEndpoint>;
 
 /// Counters of requests to one service in one locality tier, by status class.
 pub(crate) struct LocalityTierMetrics {
@@ -52,34 +60,41 @@ pub(crate) struct RouteEndpoint {
     pub(crate) metrics: Arc<LocalityTierMetrics>,
     /// Telemetry for traffic from this workload to this endpoint's workload.
     pub(crate) edge: Arc<EdgeMetrics>,
-    pub(crate) tier: TierKey,
-    /// The endpoint's load balancing weight, relative to the others in its locality tier.
-    pub(crate) weight: f64,
+    pub(crate) standing: EndpointStanding,
     /// `None` for a TCP port.
     pub(crate) sampler: Option<Arc<OutcomeSampler>>,
     /// Whether consecutive errors eject it. Not while the rest of its tier fails too.
     pub(crate) ejects_for_errors: bool,
-    /// Set if it is out of use, but serves requests: its rank for those that no other endpoint has room for.
-    pub(crate) overflow_rank: Option<u8>,
-    /// Its tier is diverted, and loses nearly all requests.
-    pub(crate) is_tier_down: bool,
 }
 
 impl RouteEndpoint {
-    /// Whether it is ejected or diverted because it does not respond. Stays current after the route is rebuilt.
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.sampler.as_ref().is_some_and(|it| it.stall.is_stalled())
-    }
-
-    pub(crate) fn is_in_region_of(&self, other: &Self) -> bool {
-        self.upstream.endpoint.locality.region == other.upstream.endpoint.locality.region
-    }
-
     pub(crate) fn is_in_zone_of(&self, other: &Self) -> bool {
         self.upstream.endpoint.locality == other.upstream.endpoint.locality
     }
+}
 
-    pub(crate) fn is_same_endpoint(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.upstream.stats, &other.upstream.stats)
+impl BalancedEndpoint for RouteEndpoint {
+    fn endpoint(&self) -> &Endpoint {
+        &self.upstream.endpoint
+    }
+
+    fn standing(&self) -> &EndpointStanding {
+        &self.standing
+    }
+
+    fn load(&self) -> &EndpointLoad {
+        &self.upstream.stats.load
+    }
+
+    fn is_ejected(&self) -> bool {
+        self.upstream.is_ejected()
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.sampler.as_ref().is_some_and(|it| it.stall.is_stalled())
+    }
+
+    fn has_responded_since(&self, time: MonotonicTime) -> bool {
+        self.upstream.stats.has_responded_since(time)
     }
 }

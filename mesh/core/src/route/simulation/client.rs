@@ -1,16 +1,15 @@
-//! Models one route of a client's proxy around the real plan, controller and outlier detection. It mirrors the proxy's
-//! `RouteSteering` and `LoadBalancer`, without hashing, and picks endpoints by weight alone.
+//! Models one route of a client's proxy around the real plan, controller, outlier detection and load balancer.
 
-use std::time::Duration;
-
-use fastrand::Rng;
+use std::{sync::Arc, time::Duration};
 
 use super::scenario::{Fault, REGIONS, REPLICAS, endpoint_index, region_id};
 use crate::{
     model::{EndpointId, Locality, Timestamp},
     route::{
-        ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteCandidate, RouteQuery,
-        RouteSource, TierKey, TierSteering, build_plan,
+        ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteQuery, RouteSource, TierKey,
+        TierSteering,
+        balance::testing::{SimulatedBalancer, SimulatedStats, build_balancer},
+        build_plan,
         eject::{EjectionConfig, FailureKind, MonotonicTime, OutlierDetector},
         outcome::{
             AttemptOutcome, EndpointHistories, OutcomeController, OutcomeEvent, OutcomeWindow, RequestKind, SampleId,
@@ -21,8 +20,7 @@ use crate::{
 
 /// The proxy's constants of the same names.
 const ACTIVE_TIME: Duration = Duration::from_secs(10);
-const IDLE_TIME: Duration = Duration::from_secs(120);
-const SPILLOVER_ATTEMPTS_PER_TIER: usize = 2;
+const IDLE_TIME: Duration = Duration::from_secs(300);
 
 /// What the client's proxy gets for one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,37 +32,18 @@ pub(super) enum AttemptResult {
     TimedOut,
 }
 
-/// A tier of the current plan.
-struct PlannedTier {
-    share: f64,
-    is_diverted: bool,
-    /// Endpoint indexes and weights.
-    endpoints: Vec<(usize, f64)>,
-}
-
-impl PlannedTier {
-    fn choose(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
-        let untried = || self.endpoints.iter().filter(|(endpoint, _)| !tried.contains(endpoint));
-        let mut draw = random.f64() * untried().map(|(_, weight)| weight).sum::<f64>();
-        let drawn = untried().find(|(_, weight)| {
-            draw -= weight;
-            draw <= 0.0
-        });
-        drawn.map(|(endpoint, _)| *endpoint)
-    }
-}
-
 #[derive(Default)]
 pub(super) struct ClientProxy {
     region: usize,
     controller: OutcomeController,
-    /// By endpoint index, like `detectors` and `health`.
+    /// By endpoint index, like `stats` and `health`.
     windows: Vec<OutcomeWindow>,
-    detectors: Vec<OutlierDetector>,
+    stats: Vec<Arc<SimulatedStats>>,
     /// Empty while all endpoints are up.
     health: Vec<HealthState>,
-    tiers: Vec<PlannedTier>,
-    reserve: Vec<usize>,
+    pub(super) balancer: Option<SimulatedBalancer>,
+    /// Whether the plan sends all requests to the proxy's own region.
+    pub(super) is_all_local: bool,
     /// The endpoints of the plan, with their tiers.
     candidates: Vec<(EndpointId, TierKey)>,
     /// The steering of each tier when the plan was built.
@@ -91,7 +70,7 @@ impl ClientProxy {
         Self {
             region,
             windows: vec![OutcomeWindow::default(); REGIONS * REPLICAS],
-            detectors: vec![OutlierDetector::default(); REGIONS * REPLICAS],
+            stats: (0..REGIONS * REPLICAS).map(|_| Arc::default()).collect(),
             is_plan_stale: true,
             ..Self::default()
         }
@@ -99,36 +78,6 @@ impl ClientProxy {
 
     pub(super) fn count_request(&mut self) {
         self.new_requests += 1;
-    }
-
-    /// Whether the plan sends all requests to the proxy's own region.
-    pub(super) fn is_all_local(&self) -> bool {
-        let is_local = |tier: &&PlannedTier| tier.endpoints[0].0 / REPLICAS == self.region;
-        self.tiers.iter().find(is_local).is_some_and(|tier| tier.share > 0.9999)
-    }
-
-    /// Picks the endpoint for a first attempt, or for a retry after a refused connection.
-    pub(super) fn pick(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
-        let mut draw = random.f64();
-        let drawn = self.tiers.iter().find(|tier| {
-            draw -= tier.share;
-            draw < 0.0
-        });
-        let drawn = drawn.filter(|tier| tried.is_empty() || !tier.is_diverted);
-        let serving = self.tiers.iter().filter(|tier| !tier.is_diverted);
-        let mut tiers = drawn.into_iter().chain(serving).chain(&self.tiers);
-        let found = tiers.find_map(|tier| tier.choose(tried, random));
-        found.or_else(|| self.reserve.iter().copied().find(|endpoint| !tried.contains(endpoint)))
-    }
-
-    /// Picks the endpoint for a request that was shed: in the nearest tier that is neither full nor diverted.
-    pub(super) fn pick_spillover(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
-        let has_room = |tier: &&PlannedTier| {
-            let attempts = tier.endpoints.iter().filter(|(endpoint, _)| tried.contains(endpoint));
-            !tier.is_diverted && attempts.count() < SPILLOVER_ATTEMPTS_PER_TIER
-        };
-        let mut tiers = self.tiers.iter().filter(has_room);
-        tiers.find_map(|tier| tier.choose(tried, random))
     }
 
     /// Samples every attempt, since the simulated rates are below the proxy's sampling rate.
@@ -144,8 +93,11 @@ impl ClientProxy {
     ) {
         let outcome = match result {
             AttemptResult::Success => {
-                self.detectors[endpoint].record_success();
-                self.detectors[endpoint].record_last_resort_success(now, began, &RampConfig::default());
+                self.stats[endpoint].detector.lock().record_success();
+                self.stats[endpoint]
+                    .detector
+                    .lock()
+                    .record_last_resort_success(now, began, &RampConfig::default());
                 AttemptOutcome::Succeeded
             }
             AttemptResult::ServerError => {
@@ -214,15 +166,18 @@ impl ClientProxy {
             now: Timestamp(0),
         };
         let plan = build_plan(&query, &*self);
-        let index = |candidate: &RouteCandidate| endpoint_index(&candidate.endpoint.id);
-        let tiers = plan.tiers.iter().map(|tier| PlannedTier {
-            share: tier.share,
-            is_diverted: tier.steering.diverted.is_some(),
-            endpoints: tier.candidates.iter().map(|one| (index(one), one.weight)).collect(),
-        });
-        self.tiers = tiers.collect();
-        self.reserve = plan.reserve.iter().map(index).collect();
+        self.is_all_local = plan
+            .tiers
+            .iter()
+            .any(|it| !matches!(it.key, TierKey::Peer(_)) && it.share > 0.9999);
         self.controller.set_plan(&plan, view, false);
+        self.balancer = Some(build_balancer(
+            &plan,
+            &self.controller,
+            &self.stats,
+            endpoint_index,
+            fastrand::f64,
+        ));
         self.candidates = plan
             .candidates()
             .map(|it| (it.endpoint.id.clone(), it.tier.clone()))
@@ -249,7 +204,7 @@ impl ClientProxy {
                 })
             );
             if is_ejected && self.has_shared_errors(endpoint) {
-                self.detectors[endpoint] = OutlierDetector::default();
+                *self.stats[endpoint].detector.lock() = OutlierDetector::default();
                 self.refresh_health(now);
             }
         }
@@ -275,15 +230,19 @@ impl ClientProxy {
     }
 
     fn record_failure(&mut self, endpoint: usize, failure: FailureKind, now: MonotonicTime) {
-        if self.detectors[endpoint].record_failure(now, failure, true, 0.0, &EjectionConfig::default()) {
+        if self.stats[endpoint]
+            .detector
+            .lock()
+            .record_failure(now, failure, true, 0.0, &EjectionConfig::default())
+        {
             self.refresh_health(now);
         }
     }
 
     /// These probes only connect, so they pass whatever the application does.
     fn probe_ejected(&mut self, faults: &[Option<Fault>], now: MonotonicTime) {
-        let detectors = self.detectors.iter_mut().enumerate();
-        for (endpoint, detector) in detectors.filter(|(_, detector)| detector.is_probe_due(now)) {
+        let detectors = self.stats.iter().map(|it| it.detector.lock()).enumerate();
+        for (endpoint, mut detector) in detectors.filter(|(_, detector)| detector.is_probe_due(now)) {
             match faults[endpoint / REPLICAS] {
                 Some(Fault::Dead) => detector.record_probe_failure(now, 0.0, &EjectionConfig::default()),
                 _ => detector.record_probe_success(now),
@@ -300,7 +259,7 @@ impl ClientProxy {
             HealthState::Held { .. } => HealthState::Held { left },
             state => state,
         };
-        let mut health: Vec<_> = self.detectors.iter().map(state_of).collect();
+        let mut health: Vec<_> = self.stats.iter().map(|it| state_of(&it.detector.lock())).collect();
         if health.iter().all(|state| *state == HealthState::Up) {
             health.clear();
         }

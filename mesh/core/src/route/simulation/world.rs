@@ -15,7 +15,11 @@ use super::{
     server::{Admission, Arrival, Server},
 };
 use crate::{
-    route::outcome::{OutcomeEvent, SampleId},
+    route::{
+        balance::{AttemptFailure, AttemptSequence, testing::SimulatedEndpoint},
+        outcome::{OutcomeEvent, SampleId},
+    },
+    traffic::{Reason, RequestResult},
     view::View,
 };
 
@@ -25,9 +29,8 @@ const TICK_GROUPS: usize = 5;
 const CLIENT_TIMEOUT_MS: u64 = 3_000;
 /// How long a local request that can go elsewhere waits for a worker.
 const QUEUE_WAIT_MS: u64 = 100;
-/// The proxy's limits for one request.
+/// The proxy's default.
 const ATTEMPTS_MAX: usize = 3;
-const SHED_MAX: usize = 16;
 /// A region has recovered once its clients have sent nothing to other regions for this long.
 const RECOVERED_AFTER_MS: u64 = 5_000;
 /// Probes are drawn at random, and a proxy with 10 requests per second sends one every 33 s on average.
@@ -49,10 +52,7 @@ struct Request {
     proxy: usize,
     /// The phase in which it started.
     phase: Phase,
-    tried: Vec<usize>,
-    shed: usize,
-    /// The first endpoint that shed it, where it waits if no other has room.
-    last_resort: Option<usize>,
+    attempts: AttemptSequence<SimulatedEndpoint>,
     /// The attempt in flight; `None` once the request has ended.
     attempt: Option<usize>,
 }
@@ -112,6 +112,7 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn run(mut self) -> Report {
+        fastrand::seed(self.random.u64(..));
         self.schedule(0, Event::Tick);
         for (proxy, load) in self.scenario.loads.iter().enumerate() {
             match *load {
@@ -170,7 +171,7 @@ impl<'a> World<'a> {
             for event in events {
                 self.report.record_decision(proxy, self.now_ms, self.phase, event);
             }
-            if self.phase == Phase::Recovery && self.is_busy(proxy) && !self.proxies[proxy].is_all_local() {
+            if self.phase == Phase::Recovery && self.is_busy(proxy) && !self.proxies[proxy].is_all_local {
                 self.last_away_ms[proxy % REGIONS] = self.now_ms;
             }
         }
@@ -250,13 +251,12 @@ impl<'a> World<'a> {
                 return;
             }
         }
-        let request = self.requests.len();
+        let (request, mut attempts) = (self.requests.len(), AttemptSequence::default());
+        (attempts.max, attempts.offers_spillover) = (ATTEMPTS_MAX, true);
         self.requests.push(Request {
             proxy,
             phase: self.phase,
-            tried: Vec::new(),
-            shed: 0,
-            last_resort: None,
+            attempts,
             attempt: None,
         });
         self.proxies[proxy].count_request();
@@ -264,23 +264,18 @@ impl<'a> World<'a> {
         self.start_attempt(request);
     }
 
-    /// Mirrors the proxy's `RetryState::next_endpoint`.
     fn start_attempt(&mut self, index: usize) {
         let now = self.now();
         let request = &mut self.requests[index];
         let (region, proxy) = (request.proxy % REGIONS, &mut self.proxies[request.proxy]);
         proxy.refresh_plan(&self.views[region]);
-        let other = match request.last_resort {
-            _ if request.tried.len() >= ATTEMPTS_MAX + request.shed || request.shed >= SHED_MAX => None,
-            Some(_) => proxy.pick_spillover(&request.tried, &mut self.random),
-            None => proxy.pick(&request.tried, &mut self.random),
-        };
-        let Some(endpoint) = other.or_else(|| request.last_resort.take()) else {
+        let Some(picked) = request.attempts.next_endpoint(proxy.balancer.as_ref().unwrap()) else {
             return self.end_request(index, None);
         };
+        let endpoint = picked.position;
         let (attempt, target) = (self.attempts.len(), endpoint / REPLICAS);
         let round_trip_ms = self.scenario.round_trip_ms(region, target);
-        request.tried.push(endpoint);
+        request.attempts.tried.push(picked);
         request.attempt = Some(attempt);
         self.attempts.push(Attempt {
             request: index,
@@ -288,7 +283,7 @@ impl<'a> World<'a> {
             sample: proxy.begin_attempt(endpoint, now),
             began: now,
             round_trip_ms,
-            offers_spillover: other.is_some(),
+            offers_spillover: request.attempts.offers_spillover,
         });
         self.report.attempts[region][target] += 1;
         if self.phase == Phase::Recovery && target != region {
@@ -355,10 +350,17 @@ impl<'a> World<'a> {
         match result {
             AttemptResult::Success => self.end_request(attempt.request, Some(attempt.endpoint / REPLICAS)),
             AttemptResult::ServerError | AttemptResult::TimedOut => self.end_request(attempt.request, None),
-            AttemptResult::Refused => self.start_attempt(attempt.request),
+            AttemptResult::Refused => {
+                request.attempts.record_failure(AttemptFailure::Unprocessed);
+                self.start_attempt(attempt.request);
+            }
             AttemptResult::Shed => {
-                request.shed += 1;
-                request.last_resort.get_or_insert(attempt.endpoint);
+                let shed = RequestResult {
+                    status: 503,
+                    grpc: None,
+                    reason: Some(Reason::OverCapacity),
+                };
+                request.attempts.record_response(shed, || true);
                 self.start_attempt(attempt.request);
             }
         }

@@ -66,7 +66,7 @@ impl<'a> TunnelConnector<'a> {
         let policy = route.traffic_policy.as_ref();
         let permit = policy.map_or(Ok(None), |policy| policy.breaker.try_acquire_tunnel());
         let permit = permit.map_err(|full| OutboundError::circuit_breaker_overflow(&route.label, full))?;
-        attempts.key = route.balancer.own_key;
+        attempts.sequence.key = route.balancer.own_key;
         Ok(Self {
             shared,
             route,
@@ -84,9 +84,9 @@ impl<'a> TunnelConnector<'a> {
 
     /// Tries endpoints until the proxy of one completes the TLS handshake. Pass the result to [`Self::confirm_tunnel`].
     pub(crate) async fn dial_next(&mut self) -> Result<EndpointTunnel, OutboundError> {
-        self.attempts.max = self.shared.settings.load().tries_max as usize;
-        while let Some(endpoint) = self.attempts.next_untried_endpoint(&self.route.balancer) {
-            self.attempts.tried.push(Arc::clone(&endpoint));
+        self.attempts.sequence.max = self.shared.settings.load().tries_max as usize;
+        while let Some(endpoint) = self.attempts.sequence.next_untried_endpoint(&self.route.balancer) {
+            self.attempts.sequence.tried.push(Arc::clone(&endpoint));
             let began = self.shared.health.started.elapsed();
             let in_flight = endpoint.upstream.stats.begin_request();
             match dial_tunnel(self.shared, self.route, &endpoint).await {
@@ -127,7 +127,7 @@ impl<'a> TunnelConnector<'a> {
 
     /// Counts the connection in the traffic report, for the endpoint that was tried last.
     pub(crate) fn record_result(&self, result: Result<(), Reason>) {
-        let last = self.attempts.tried.last();
+        let last = self.attempts.sequence.tried.last();
         let edge = last.map_or(&self.route.no_endpoint_edge, |endpoint| &endpoint.edge);
         edge.record_connect_result(result, self.shared.health.started.elapsed().saturating_sub(self.began));
     }

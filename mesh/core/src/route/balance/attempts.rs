@@ -1,0 +1,227 @@
+//! The attempts of one request: how many are left, and which endpoint gets the next. Deterministic, no I/O.
+
+use std::sync::Arc;
+
+use super::{BalancedEndpoint, Fallback, LoadBalancer, RetryEndpointExclusion};
+use crate::{
+    route::eject::MonotonicTime,
+    traffic::{AttemptOutcome, RequestResult},
+};
+
+/// How often one request may be shed before it waits at the nearest endpoint: two endpoints in each of eight tiers.
+const SHED_MAX: usize = 16;
+/// How often a refused request is sent to the same endpoint again, before it counts as a failed attempt.
+const RESENDS_MAX: usize = 2;
+
+/// Why an attempt got no response, as far as that matters to the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AttemptFailure {
+    /// The endpoint's proxy refused the stream, and would take it on another connection.
+    Refused,
+    Unprocessed,
+    /// The endpoint has been silent since the attempt began at this time.
+    Unresponsive(MonotonicTime),
+    Other,
+}
+
+/// The attempts made so far for one request.
+pub struct AttemptSequence<E> {
+    pub max: usize,
+    /// The consistent hashing key, if any.
+    pub key: Option<u64>,
+    /// The endpoints tried, in order. Any response came from the last one.
+    pub tried: Vec<Arc<E>>,
+    /// Whether the current attempt lets the server's proxy shed the request.
+    pub offers_spillover: bool,
+    /// The last attempt was shed.
+    pub was_shed: bool,
+    /// An attempt was shed by an endpoint that has room.
+    pub was_redirected: bool,
+    /// An endpoint may have processed the request.
+    pub maybe_processed: bool,
+    has_response: bool,
+    avoid: RetryEndpointExclusion,
+    /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
+    stays_in_region: Option<bool>,
+    /// Attempts that were shed. They cost the application nothing, and do not count against `max`.
+    shed: usize,
+    /// Attempts that were refused and sent again. They do not count against `max` either.
+    resent: usize,
+    /// Whether the next attempt may go to the endpoint of the last one, which only refused the stream.
+    may_resend: bool,
+    /// The first endpoint that shed the request. The request waits there if no other endpoint takes it.
+    last_resort: Option<Arc<E>>,
+    /// The endpoint for which a stalled attempt was given up.
+    alternative: Option<Arc<E>>,
+}
+
+impl<E> Default for AttemptSequence<E> {
+    fn default() -> Self {
+        Self {
+            max: 0,
+            key: None,
+            tried: Vec::new(),
+            offers_spillover: false,
+            was_shed: false,
+            was_redirected: false,
+            maybe_processed: false,
+            has_response: false,
+            avoid: RetryEndpointExclusion::Nothing,
+            stays_in_region: None,
+            shed: 0,
+            resent: 0,
+            may_resend: false,
+            last_resort: None,
+            alternative: None,
+        }
+    }
+}
+
+impl<E: BalancedEndpoint> AttemptSequence<E> {
+    pub fn attempts_left(&self) -> usize {
+        (self.max + self.shed + self.resent).saturating_sub(self.tried.len())
+    }
+
+    pub fn can_retry(&self) -> bool {
+        self.attempts_left() > 0 || self.last_resort.is_some()
+    }
+
+    /// Records the response of the endpoint that was tried last. `knows_spillover` is whether its proxy has taken up the offer.
+    pub fn record_response(&mut self, result: RequestResult, knows_spillover: impl FnOnce() -> bool) {
+        self.was_shed = self.offers_spillover && result.outcome() == AttemptOutcome::Shed && knows_spillover();
+        self.shed += usize::from(self.was_shed);
+        if self.was_shed && self.last_resort.is_none() {
+            self.last_resort = self.tried.last().cloned();
+        }
+        self.maybe_processed |= !result.is_unprocessed();
+        (self.has_response, self.may_resend) = (true, false);
+    }
+
+    pub fn record_failure(&mut self, failure: AttemptFailure) {
+        self.may_resend = failure == AttemptFailure::Refused && self.resent < RESENDS_MAX;
+        self.resent += usize::from(self.may_resend);
+        self.maybe_processed |= !matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Refused);
+        self.was_shed = false;
+        if let AttemptFailure::Unresponsive(began) = failure {
+            self.avoid = RetryEndpointExclusion::UnresponsiveSince(began);
+        }
+    }
+
+    /// Where the request will go if `endpoint` sheds it.
+    pub fn fallback(&self, balancer: &LoadBalancer<E>, endpoint: &E) -> Fallback {
+        match self.offers_spillover {
+            true => balancer.fallback(endpoint, &self.tried),
+            false => Fallback::None,
+        }
+    }
+
+    /// Whether the current attempt waits at an endpoint that is known to be full.
+    pub fn is_queued(&self) -> bool {
+        self.shed > 0 && !self.offers_spillover
+    }
+
+    /// Chooses the endpoint for a retry after the stalled attempt to `current`. Returns `false` if no other is in use.
+    pub fn choose_alternative(&mut self, balancer: &LoadBalancer<E>, current: &Arc<E>, began: MonotonicTime) -> bool {
+        let tried: Vec<_> = self.tried.iter().chain([current]).cloned().collect();
+        let avoid = self.avoidance(balancer, &tried[0], RetryEndpointExclusion::UnresponsiveSince(began));
+        let other = balancer.pick(self.key, &tried, avoid);
+        self.alternative = other.filter(|other| balancer.is_in_use(other)).cloned();
+        self.alternative.is_some()
+    }
+
+    /// Keeps further attempts in the region of the first.
+    pub fn stay_in_region(&mut self) {
+        self.stays_in_region = Some(true);
+    }
+
+    /// Returns what an attempt after the one to `first` must avoid, or `preference` if it is free to leave the region.
+    pub fn avoidance(
+        &mut self,
+        balancer: &LoadBalancer<E>,
+        first: &E,
+        preference: RetryEndpointExclusion,
+    ) -> RetryEndpointExclusion {
+        match self
+            .stays_in_region
+            .get_or_insert_with(|| balancer.draw_stays_in_region(first))
+        {
+            true => RetryEndpointExclusion::OtherRegions,
+            false => preference,
+        }
+    }
+
+    /// Returns what the next retry must avoid. The final attempt prefers a locality tier that has not been tried.
+    fn retry_avoidance(&mut self, balancer: &LoadBalancer<E>, first: &E) -> RetryEndpointExclusion {
+        let is_final = self.attempts_left() == 1 && self.max > 1;
+        let preference = match self.avoid {
+            RetryEndpointExclusion::Nothing if is_final => RetryEndpointExclusion::TriedTiers,
+            avoid => avoid,
+        };
+        self.avoidance(balancer, first, preference)
+    }
+
+    /// Picks the endpoint for the next attempt of a TCP connection.
+    pub fn next_untried_endpoint(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
+        let avoid = match self.tried.first().cloned() {
+            _ if self.attempts_left() == 0 => return None,
+            Some(first) => self.retry_avoidance(balancer, &first),
+            None => RetryEndpointExclusion::Nothing,
+        };
+        balancer.pick(self.key, &self.tried, avoid).cloned()
+    }
+
+    /// Picks the endpoint for the next attempt of a request.
+    pub fn next_endpoint(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
+        let Some(first) = self.tried.first().cloned() else {
+            return balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing).cloned();
+        };
+
+        // Only the attempt at the last resort has to wait there.
+        self.offers_spillover |= self.is_queued();
+        if self.alternative.is_some() {
+            return self.alternative.take();
+        }
+
+        // A retired connection says nothing about its endpoint, and is no reason to leave the region.
+        if self.may_resend
+            && let Some(last) = self.tried.last().filter(|last| !last.is_ejected())
+        {
+            return Some(Arc::clone(last));
+        }
+
+        // A hedged request counts as an attempt, so more endpoints than the maximum may have been tried.
+        let left = self.attempts_left();
+        let avoid = self.retry_avoidance(balancer, &first);
+        if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed) {
+            let avoid = if self.was_redirected {
+                RetryEndpointExclusion::OtherRegions
+            } else {
+                avoid
+            };
+            let other = balancer
+                .pick_spillover(self.key, &self.tried, avoid)
+                .filter(|_| left > 0 && self.shed < SHED_MAX);
+            return other.cloned().or_else(|| {
+                self.offers_spillover = false;
+                self.last_resort.take()
+            });
+        }
+
+        // If every endpoint has been tried, reuse one that was reachable: it may have restarted.
+        let may_reuse = self.maybe_processed || self.has_response;
+        let reuse = || match avoid {
+            RetryEndpointExclusion::OtherRegions => Some(&first),
+            _ => balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing),
+        };
+        let mut other = balancer.pick(self.key, &self.tried, avoid);
+        // An endpoint that has just failed the request is still a better bet than one that fails all of them.
+        if self.maybe_processed && other.is_some_and(|other| other.standing().is_tier_down) {
+            other = self
+                .tried
+                .last()
+                .filter(|last| !last.standing().is_tier_down && !last.is_ejected())
+                .or(other);
+        }
+        other.or_else(|| may_reuse.then(reuse)?).filter(|_| left > 0).cloned()
+    }
+}

@@ -1,0 +1,61 @@
+//! What load balancing needs to know about an endpoint. Deterministic, no I/O.
+
+use crate::{
+    model::Endpoint,
+    route::{
+        RankReason, RouteCandidate, TierKey,
+        eject::{FailureKind, MonotonicTime},
+        outcome::OutcomeController,
+        pick::EndpointLoad,
+    },
+};
+
+/// An endpoint of a route. Its standing is fixed until the route is rebuilt, and the rest is always current.
+pub trait BalancedEndpoint {
+    fn endpoint(&self) -> &Endpoint;
+    fn standing(&self) -> &EndpointStanding;
+    /// Shared by all routes to the endpoint.
+    fn load(&self) -> &EndpointLoad;
+    fn is_ejected(&self) -> bool;
+    /// Whether it is ejected or diverted because it does not respond.
+    fn is_stalled(&self) -> bool;
+    fn has_responded_since(&self, time: MonotonicTime) -> bool;
+
+    fn is_same_endpoint(&self, other: &Self) -> bool {
+        std::ptr::eq(self.load(), other.load())
+    }
+
+    fn is_in_region_of(&self, other: &Self) -> bool {
+        self.endpoint().locality.region == other.endpoint().locality.region
+    }
+}
+
+/// What the plan and the outcomes said about an endpoint when its route was built.
+#[derive(Debug)]
+pub struct EndpointStanding {
+    pub tier: TierKey,
+    /// Relative to the others in its tier.
+    pub(super) weight: f64,
+    /// Set if it is out of use, but serves requests: its rank for those that no other endpoint has room for.
+    pub(super) overflow_rank: Option<u8>,
+    /// Its tier is diverted, and loses nearly all requests.
+    pub(super) is_tier_down: bool,
+}
+
+impl EndpointStanding {
+    /// An endpoint that a DestinationRule's outlier detection has ejected takes no overflow.
+    #[must_use]
+    pub fn new(candidate: &RouteCandidate, controller: &OutcomeController, has_outlier_rule: bool) -> Self {
+        let is_serving = matches!(
+            candidate.reason,
+            RankReason::Ejected(FailureKind::ErrorRate, _) | RankReason::Held(_)
+        );
+        let overflow_rank = controller.endpoint_overflow_rank(&candidate.endpoint.id);
+        Self {
+            tier: candidate.tier.clone(),
+            weight: candidate.weight,
+            overflow_rank: overflow_rank.filter(|_| is_serving && !has_outlier_rule),
+            is_tier_down: controller.is_down(&candidate.tier),
+        }
+    }
+}
