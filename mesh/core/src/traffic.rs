@@ -2,6 +2,7 @@
 //! requests. Deterministic, no I/O.
 
 pub mod budget;
+pub(crate) mod client_errors;
 pub mod guard;
 mod judge;
 mod outcomes;

@@ -43,7 +43,7 @@ struct Upstream {
 pub(super) struct AttemptTicket {
     pub(super) began: Duration,
     number: u64,
-    sample: Option<SampleId>,
+    pub(super) sample: Option<SampleId>,
 }
 
 pub(super) struct ClientProxy {

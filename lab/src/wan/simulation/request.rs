@@ -210,6 +210,11 @@ impl World<'_> {
             return;
         }
         let (attempt, result) = (self.attempts[index], response.result);
+        self.attempts[index]
+            .ticket
+            .sample
+            .iter_mut()
+            .for_each(|it| it.record_result(result));
         let is_refused = result.reason == Some(Reason::ApplicationDown);
         self.end_attempt(
             index,

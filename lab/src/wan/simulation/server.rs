@@ -192,7 +192,7 @@ impl World<'_> {
         );
         let replica = server.relay_proxy.map_or(Some(server.replica), |_| server.relayed);
         self.attempts[index].stage = Stage::Ended;
-        if result.outcome() == AttemptOutcome::Succeeded {
+        if result.outcome() == AttemptOutcome::Succeeded && !result.is_client_error() {
             self.schedule(attempt.delay, Step::Headers { attempt: index });
         }
         result.reason = (reply == Reply::CutOff).then_some(Reason::BrokenOff);

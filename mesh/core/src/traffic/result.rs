@@ -147,6 +147,13 @@ impl RequestResult {
         self.reason.is_some_and(Reason::is_unprocessed)
     }
 
+    /// Whether the application blamed the request: with a 4xx status, or a gRPC status that corresponds to one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_client_error(self) -> bool {
+        self.reason.is_none() && matches!((self.status, self.grpc), (400..500, _) | (_, Some(3 | 5..=12 | 16)))
+    }
+
     /// Whether the application responded, but its response could not be forwarded.
     #[must_use]
     pub fn is_bad_response(self) -> bool {

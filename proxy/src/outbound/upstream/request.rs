@@ -114,10 +114,11 @@ impl UpstreamResponse {
             let now = health.started.elapsed();
             endpoint.upstream.stats.record_activity(now);
             // A replica that refuses everything at once must not look fast.
-            if !self.head.status.is_client_error() {
+            if !self.result.is_client_error() {
                 self.guards.1.record_latency(now.saturating_sub(began));
             }
         }
+        self.sample.iter_mut().for_each(|it| it.id.record_result(self.result));
         if outcome != AttemptOutcome::Succeeded || self.head.status == StatusCode::SWITCHING_PROTOCOLS {
             SampledAttempt::finish(&mut self.sample, outcome);
             if outcome != AttemptOutcome::Shed {
@@ -331,6 +332,7 @@ pub(crate) async fn forward_to_client(
             _ => Some(Reason::BrokenOff),
         },
     };
+    body.sample.iter_mut().for_each(|it| it.id.record_result(result));
     let outcome = result.outcome();
     SampledAttempt::finish(&mut body.sample, outcome);
     outcome::record_result(client.health(), endpoint, result, began);

@@ -5,6 +5,7 @@
 //! probes and the return after a recovery all follow from it.
 
 mod evidence;
+mod refusals;
 mod steer;
 
 use std::{
@@ -191,6 +192,7 @@ impl OutcomeController {
         now: MonotonicTime,
     ) -> Vec<OutcomeEvent> {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.updated_at, now));
+        self.count_unusual_refusals();
         let histories = self.merge_pool(pool, now);
         let all = OutcomeHistory::sum(histories.values());
         let pooled_rate = f64::from(all.within(POOLED_RATE_TIME).total()) / POOLED_RATE_TIME.as_secs_f64();

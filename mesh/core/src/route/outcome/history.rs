@@ -28,6 +28,10 @@ pub(super) struct OutcomeCounts {
     pub(super) stalled: f32,
     pub(super) prompt: f32,
     pub(super) late: f32,
+    /// The successes that were client errors. Not pooled, because each client has its own.
+    pub(super) client_errors: f32,
+    /// The attempts that the server's proxy denied. They count nowhere else, and are not pooled either.
+    pub(super) denied: f32,
 }
 
 impl OutcomeCounts {
@@ -47,6 +51,8 @@ impl OutcomeCounts {
             stalled: operation(self.stalled, other.stalled),
             prompt: operation(self.prompt, other.prompt),
             late: operation(self.late, other.late),
+            client_errors: operation(self.client_errors, other.client_errors),
+            denied: operation(self.denied, other.denied),
         }
     }
 }
@@ -76,6 +82,11 @@ pub(super) fn period_of(age: Duration) -> usize {
 impl OutcomeHistory {
     pub(super) fn at(&mut self, age: Duration) -> Option<&mut OutcomeCounts> {
         self.0.get_mut(period_of(age))
+    }
+
+    /// Forgets the period of `age` and all older ones.
+    pub(super) fn clear_from(&mut self, age: Duration) {
+        self.0[period_of(age).min(PERIODS)..].fill(OutcomeCounts::default());
     }
 
     /// Sums the periods up to the one of `age`.
@@ -187,6 +198,7 @@ pub(super) fn decode_period(period: &pb::OutcomePeriod, elapsed: Duration) -> (D
         stalled: read(period.stalled),
         prompt: read(period.prompt),
         late: read(period.late),
+        ..OutcomeCounts::default()
     };
     (Duration::from_millis(period.age_ms.into()) + elapsed, counts)
 }

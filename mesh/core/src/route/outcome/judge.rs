@@ -210,6 +210,11 @@ impl Judge<'_> {
                 }
             };
             match sample.outcome {
+                AttemptOutcome::Succeeded if sample.is_refused && self.evidence.errors => {
+                    count(age, |it| &mut it.succeeded);
+                    count(age, |it| &mut it.client_errors);
+                }
+                AttemptOutcome::Ignored if sample.is_refused && self.evidence.errors => count(age, |it| &mut it.denied),
                 AttemptOutcome::Succeeded => count(age, |it| &mut it.succeeded),
                 AttemptOutcome::Failed if self.evidence.errors => count(age, |it| &mut it.failed),
                 AttemptOutcome::Rejected if self.evidence.errors && self.was_processed(sample) => {

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use super::history::{OutcomeCounts, OutcomeHistory};
-use crate::route::DegradedCause;
+use crate::{
+    route::DegradedCause,
+    traffic::client_errors::{self, SIGNIFICANCE},
+};
 
-/// Equal endpoints reach this log-likelihood ratio about once in 100,000 comparisons.
-const SIGNIFICANCE: f64 = 10.0;
-/// It is higher while the others lose requests too, since there are then many more chances.
+/// The bar is higher while the others lose requests too, since there are then many more chances.
 const SIGNIFICANCE_AMID_LOSS: f64 = 13.0;
 /// Spans with more attempts for each endpoint are not compared, because a full window has dropped some of them.
 const SPAN_ATTEMPTS_MAX: f32 = 450.0;
@@ -51,13 +52,9 @@ pub(super) fn detect_outlier(
     spans.take_while(is_whole).find(is_worse).map(|(own, _)| own.cause())
 }
 
-/// How unlikely these counts are at the `expected` loss rate. A value of `x` arises by chance about once in `e^x` times.
+/// How unlikely these counts are at the `expected` loss rate.
 pub(super) fn log_likelihood_ratio(counts: &OutcomeCounts, expected: f32) -> f64 {
-    let term = |count: f32, probability: f32| match count > 0.0 {
-        true => f64::from(count * (count / counts.total() / probability).ln()),
-        false => 0.0,
-    };
-    term(counts.lost(), expected) + term(counts.succeeded, 1.0 - expected)
+    client_errors::log_likelihood_ratio(counts.lost().into(), counts.succeeded.into(), expected.into())
 }
 
 impl OutcomeCounts {

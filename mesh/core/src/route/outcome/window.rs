@@ -3,7 +3,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use super::kind::RequestKind;
-use crate::{route::eject::MonotonicTime, traffic::AttemptOutcome};
+use crate::{
+    route::eject::MonotonicTime,
+    traffic::{AttemptOutcome, Reason, RequestResult},
+};
 
 const SAMPLES_MAX: usize = 512;
 
@@ -32,6 +35,8 @@ pub(crate) struct Sample {
     pub(crate) phase: AttemptPhase,
     /// Its kind's usual latency has learned from it, or must not.
     pub(crate) is_learned: bool,
+    /// The application responded with a client error, or its proxy denied the request.
+    pub(crate) is_refused: bool,
 }
 
 impl Sample {
@@ -60,6 +65,12 @@ impl SampleId {
         self.sample.is_learned = true;
     }
 
+    /// Notes a client error or a denial, which counts only in comparison with other endpoints.
+    #[doc(hidden)]
+    pub fn record_result(&mut self, result: RequestResult) {
+        self.sample.is_refused = result.is_client_error() || result.reason.is_some_and(Reason::is_denial);
+    }
+
     fn end_wait(&mut self, now: MonotonicTime) {
         let sample = &mut self.sample;
         (sample.wait, sample.updated) = (sample.wait.max(sample.waiting(now).1), now);
@@ -84,6 +95,7 @@ impl OutcomeWindow {
             wait: Duration::ZERO,
             phase: AttemptPhase::Response,
             is_learned: false,
+            is_refused: false,
         })
     }
 

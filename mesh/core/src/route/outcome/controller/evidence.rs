@@ -6,11 +6,11 @@ use super::{Incident, OutcomeController, OutcomeEvent};
 use crate::{
     model::EndpointId,
     route::{
-        TierKey,
+        DegradedCause, TierKey,
         eject::{FailureKind, MonotonicTime},
         outcome::{
             estimate::{CommonCause, TierEstimate},
-            history::{EndpointHistories, OutcomeCounts, OutcomeHistory, period_of},
+            history::{EndpointHistories, OutcomeHistory},
             outlier::detect_outlier,
             pool::contradicts,
             tier::{PlannedTier, TierState, UpdateTime},
@@ -51,8 +51,7 @@ impl OutcomeController {
         }
         for (id, history) in &mut histories {
             if let Some(at) = self.cleared_at.max(self.endpoints.get(id).and_then(|it| it.cleared_at)) {
-                let cleared = history.0.iter_mut().skip(period_of(now.saturating_sub(at)));
-                cleared.for_each(|counts| *counts = OutcomeCounts::default());
+                history.clear_from(now.saturating_sub(at));
             }
         }
         histories
@@ -66,6 +65,7 @@ impl OutcomeController {
         now: MonotonicTime,
         events: &mut Vec<OutcomeEvent>,
     ) {
+        let refusing = self.find_refusing_endpoint(at, now);
         let (tier, state) = &mut self.tiers[at];
         let endpoints = |ejection| {
             let ids = tier.endpoints.iter().filter(move |it| it.1 == ejection);
@@ -75,12 +75,9 @@ impl OutcomeController {
         let (size, mut in_use) = (endpoints(None).count(), Vec::new());
         for (id, history) in endpoints(None) {
             let ejected_at = self.endpoints.get(id).and_then(|it| it.cleared_at);
-            match detect_outlier(
-                history,
-                &all,
-                size,
-                ejected_at.is_some_and(|at| now < at + PROBATION_TIME),
-            ) {
+            let is_on_probation = ejected_at.is_some_and(|at| now < at + PROBATION_TIME);
+            let refuses = (refusing.as_ref() == Some(id)).then_some(DegradedCause::Errors);
+            match detect_outlier(history, &all, size, is_on_probation).or(refuses) {
                 Some(cause) => {
                     self.endpoints.entry(id.clone()).or_default().cleared_at = Some(now);
                     events.push(OutcomeEvent::Outlier(id.clone(), cause));

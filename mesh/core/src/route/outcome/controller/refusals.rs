@@ -1,0 +1,116 @@
+//! Finds the places that refuse requests which others serve, with client errors or denials. Requests are spread at
+//! random, so in the same span of time all places get the same kinds, and the same share of bad ones. Deterministic, no I/O.
+
+use super::OutcomeController;
+use crate::{
+    model::EndpointId,
+    route::{
+        eject::MonotonicTime,
+        outcome::{
+            history::{OutcomeCounts, OutcomeHistory},
+            outlier::detect_outlier,
+        },
+    },
+    traffic::client_errors::ClientErrorRate,
+};
+
+/// The latest responses of the preferred tier that show what is usual, if it has had fewer in the span being compared.
+const USUAL_RESPONSES: f64 = 200.0;
+
+impl OutcomeController {
+    /// Counts as failed what other tiers refuse beyond the rate of the preferred one. That tier's own refusals move nothing.
+    pub(super) fn count_unusual_refusals(&mut self) {
+        let mut preferred = None;
+        for (tier, _) in &self.tiers {
+            let endpoints = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
+            let history = OutcomeHistory::sum(endpoints.map(|it| &it.judgment.history));
+            let Some(preferred) = &preferred else {
+                preferred = Some(history).filter(|it| it.0.iter().any(|counts| refusals(*counts).responses > 0.0));
+                continue;
+            };
+            let Some((oldest, part)) = find_excess(&history, preferred) else {
+                continue;
+            };
+
+            for (id, _) in &tier.endpoints {
+                let endpoint = self.endpoints.get_mut(id).into_iter();
+                for counts in endpoint.flat_map(|it| &mut it.judgment.history.0[..=oldest]) {
+                    fail_client_errors(counts, part as f32);
+                    counts.failed += counts.denied * part as f32;
+                }
+            }
+        }
+    }
+
+    /// An endpoint with more client errors than the rest of its tier. Denials do not count, or traffic would seek out
+    /// the proxy that is the last to enforce a policy.
+    pub(super) fn find_refusing_endpoint(&self, at: usize, now: MonotonicTime) -> Option<EndpointId> {
+        let in_use = self.tiers[at]
+            .0
+            .endpoints
+            .iter()
+            .filter(|(_, ejection)| ejection.is_none());
+        let in_use = in_use.filter_map(|(id, _)| self.endpoints.get_key_value(id));
+        let mut periods = in_use.clone().flat_map(|(_, it)| &it.judgment.history.0);
+        // With hashing, one session's bad requests all go to one endpoint.
+        if self.is_hashed || periods.all(|counts| counts.client_errors <= 0.0) {
+            return None;
+        }
+
+        // An endpoint that was ejected has no samples from that time, so the comparison starts anew.
+        let cleared_at = in_use
+            .clone()
+            .map(|(_, it)| it.cleared_at)
+            .fold(self.cleared_at, Option::max);
+        let histories = Vec::from_iter(in_use.map(|(id, endpoint)| {
+            let mut history = endpoint.judgment.history.clone();
+            history.0.iter_mut().for_each(|counts| fail_client_errors(counts, 1.0));
+            cleared_at
+                .into_iter()
+                .for_each(|at| history.clear_from(now.saturating_sub(at)));
+            (id, history)
+        }));
+        let all = OutcomeHistory::sum(histories.iter().map(|(_, history)| history));
+        let outlier = histories
+            .iter()
+            .find(|(_, it)| detect_outlier(it, &all, histories.len(), false).is_some());
+        outlier.map(|(id, _)| (*id).clone())
+    }
+}
+
+fn refusals(counts: OutcomeCounts) -> ClientErrorRate {
+    ClientErrorRate {
+        errors: (counts.client_errors + counts.denied).into(),
+        responses: (counts.succeeded + counts.denied).into(),
+    }
+}
+
+fn fail_client_errors(counts: &mut OutcomeCounts, part: f32) {
+    let failed = counts.client_errors * part;
+    counts.client_errors -= failed;
+    counts.succeeded -= failed;
+    counts.failed += failed;
+}
+
+/// The oldest period of the longest span in which a tier has refused too much, and the part of its refusals that is too much.
+fn find_excess(tier: &OutcomeHistory, preferred: &OutcomeHistory) -> Option<(usize, f64)> {
+    let has_refusals = |counts: &OutcomeCounts| refusals(*counts).errors > 0.0;
+    let oldest = tier.0.iter().rposition(has_refusals)?;
+    // A quiet client could never show a significant difference.
+    if !preferred.0.iter().any(has_refusals) {
+        return Some((oldest, 1.0));
+    }
+
+    let [own, usual] = [tier, preferred].map(|it| Vec::from_iter(it.cumulative().map(refusals)));
+    let enough = usual
+        .iter()
+        .position(|it| it.responses >= USUAL_RESPONSES)
+        .unwrap_or(usual.len() - 1);
+    let mut periods = (0..=oldest).rev().filter(|period| has_refusals(&tier.0[*period]));
+    periods.find_map(|period| {
+        Some((
+            period,
+            own[period].excess_over(usual[period.max(enough)].max(usual[period]))?,
+        ))
+    })
+}
