@@ -59,7 +59,10 @@ impl RetryState {
         target: &str,
         began: MonotonicTime,
     ) -> Result<(), OutboundRequestError> {
+        let is_direct = self.sequence.tried.last().is_some_and(|it| it.endpoint().is_direct());
         self.sequence.record_failure(match error {
+            AttemptError::Reset(_) => AttemptFailure::BrokenOff,
+            AttemptError::ConnectionLost(_) if is_direct => AttemptFailure::BrokenOff,
             AttemptError::Refused(_) => AttemptFailure::Refused,
             AttemptError::Unprocessed(_) => AttemptFailure::Unprocessed,
             AttemptError::Unresponsive(_) => AttemptFailure::Unresponsive(began),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{BalancedEndpoint, Fallback, LoadBalancer, RetryEndpointExclusion};
 use crate::{
     route::eject::MonotonicTime,
-    traffic::{AttemptOutcome, RequestResult},
+    traffic::{AttemptOutcome, Reason, RequestResult},
 };
 
 /// How often one request may be shed before it waits at the nearest endpoint: two endpoints in each of eight tiers.
@@ -21,6 +21,8 @@ pub enum AttemptFailure {
     Unprocessed,
     /// The endpoint has been silent since the attempt began at this time.
     Unresponsive(MonotonicTime),
+    /// The application ended the stream or its connection, as it does when it crashes.
+    BrokenOff,
     Other,
 }
 
@@ -53,6 +55,9 @@ pub struct AttemptSequence<E> {
     last_resort: Option<Arc<E>>,
     /// The endpoint for which a stalled attempt was given up.
     alternative: Option<Arc<E>>,
+    /// The first application that broke off. The request may have crashed it.
+    broken: Option<Arc<E>>,
+    has_broken_two: bool,
 }
 
 impl<E> Default for AttemptSequence<E> {
@@ -73,6 +78,8 @@ impl<E> Default for AttemptSequence<E> {
             may_resend: false,
             last_resort: None,
             alternative: None,
+            broken: None,
+            has_broken_two: false,
         }
     }
 }
@@ -83,7 +90,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     }
 
     pub fn can_retry(&self) -> bool {
-        self.attempts_left() > 0 || self.last_resort.is_some()
+        (self.attempts_left() > 0 || self.last_resort.is_some()) && !self.has_broken_two
     }
 
     /// Records the response of the endpoint that was tried last. `knows_spillover` is whether its proxy has taken up the offer.
@@ -95,6 +102,9 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         }
         self.maybe_processed |= !result.is_unprocessed();
         (self.has_response, self.may_resend) = (true, false);
+        if result.reason == Some(Reason::ApplicationBrokeOff) {
+            self.record_break();
+        }
     }
 
     pub fn record_failure(&mut self, failure: AttemptFailure) {
@@ -102,9 +112,24 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.resent += usize::from(self.may_resend);
         self.maybe_processed |= !matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Refused);
         self.was_shed = false;
-        if let AttemptFailure::Unresponsive(began) = failure {
-            self.avoid = RetryEndpointExclusion::UnresponsiveSince(began);
+        match failure {
+            AttemptFailure::Unresponsive(began) => self.avoid = RetryEndpointExclusion::UnresponsiveSince(began),
+            AttemptFailure::BrokenOff => self.record_break(),
+            AttemptFailure::Refused | AttemptFailure::Unprocessed | AttemptFailure::Other => {}
         }
+    }
+
+    fn record_break(&mut self) {
+        if let Some(last) = self.tried.last() {
+            let first = self.broken.get_or_insert_with(|| Arc::clone(last));
+            self.has_broken_two |= !first.is_same_endpoint(last);
+        }
+    }
+
+    /// Whether the request may have crashed a replica, and `endpoint` is the last one of another region.
+    fn endangers_region(&self, balancer: &LoadBalancer<E>, endpoint: &E) -> bool {
+        let is_spare = |it: &Arc<E>| it.is_in_region_of(endpoint) && !it.is_same_endpoint(endpoint) && !it.is_ejected();
+        self.broken.as_ref().is_some_and(|it| !it.is_in_region_of(endpoint)) && !balancer.all_endpoints().any(is_spare)
     }
 
     /// Where the request will go if `endpoint` sheds it.
@@ -175,7 +200,17 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         let Some(first) = self.tried.first().cloned() else {
             return balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing).cloned();
         };
+        let next = self.pick_for_retry(balancer, &first)?;
+        if !self.endangers_region(balancer, &next) {
+            return Some(next);
+        }
 
+        self.stay_in_region();
+        self.pick_for_retry(balancer, &first)
+            .filter(|it| !self.endangers_region(balancer, it))
+    }
+
+    fn pick_for_retry(&mut self, balancer: &LoadBalancer<E>, first: &Arc<E>) -> Option<Arc<E>> {
         // Only the attempt at the last resort has to wait there.
         self.offers_spillover |= self.is_queued();
         if self.alternative.is_some() {
@@ -191,7 +226,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
 
         // A hedged request counts as an attempt, so more endpoints than the maximum may have been tried.
         let left = self.attempts_left();
-        let avoid = self.retry_avoidance(balancer, &first);
+        let avoid = self.retry_avoidance(balancer, first);
         if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed) {
             let avoid = if self.was_redirected {
                 RetryEndpointExclusion::OtherRegions
@@ -210,7 +245,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         // If every endpoint has been tried, reuse one that was reachable: it may have restarted.
         let may_reuse = self.maybe_processed || self.has_response;
         let reuse = || match avoid {
-            RetryEndpointExclusion::OtherRegions => Some(&first),
+            RetryEndpointExclusion::OtherRegions => Some(first),
             _ => balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing),
         };
         let mut other = balancer.pick(self.key, &self.tried, avoid);
