@@ -32,7 +32,6 @@ use crate::{
         upstream::{
             endpoint::RouteEndpoint,
             outcome::{self, AttemptError},
-            pool::ConnectionLease,
             replay::ReplayBody,
             request::{self, UpstreamResponse},
             timeout::RequestDeadline,
@@ -264,8 +263,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         }
         let (balancer, has_retry) = (&self.router.route.balancer, self.attempts.sequence.attempts_left() > 1);
         // A paused server may still respond, which beats an error. Behind a gateway, the fault may be the gateway's.
-        let should_leave =
-            |lease: &ConnectionLease| has_retry && (lease.gateway().is_some() || balancer.has_alternative(endpoint));
+        let has_other_gateway = endpoint.upstream.gateways.len() > 1;
+        let should_leave = || has_retry && (has_other_gateway || balancer.has_alternative(endpoint));
         let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try, should_leave));
         let sampling = self.attempts.sampling();
         // A write is not given up, even an idempotent one: the application could still apply it after the client's next write.

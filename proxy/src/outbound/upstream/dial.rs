@@ -43,6 +43,9 @@ use crate::http::{
     tunnel::TunnelTransport,
 };
 
+/// In connect timeouts. By default, that is as long as the server's proxy waits for the handshake.
+const LAST_RESORT_PATIENCE: u32 = 5;
+
 /// A gateway with this proxy's health and connection state for it.
 #[derive(Clone)]
 pub(crate) struct TrackedGateway {
@@ -144,7 +147,7 @@ enum HandshakeError {
     /// The connection ended without a TLS alert.
     Closed(String),
     /// With the gateway that the connection went through.
-    TimedOut(Option<TrackedGateway>),
+    TimedOut(Option<TrackedGateway>, Duration),
     /// The gateway or the inbound proxy does not know the name in the SNI.
     UnrecognizedName,
     Other(String),
@@ -221,9 +224,9 @@ impl UpstreamDialer {
                 Err(HandshakeError::Closed(reason) | HandshakeError::Other(reason)) => {
                     return Err(self.record_connect_failure(upstream, &reason));
                 }
-                Err(HandshakeError::TimedOut(gateway)) => {
+                Err(HandshakeError::TimedOut(gateway, limit)) => {
                     self.report_unresponsive(upstream, gateway.as_ref(), FailureKind::Connect, began);
-                    let reason = format!("{id}: no TLS handshake within {:?}", self.timeout(upstream));
+                    let reason = format!("{id}: no TLS handshake within {limit:?}");
                     return Err(UpstreamDialError::Endpoint(reason));
                 }
             }
@@ -253,6 +256,14 @@ impl UpstreamDialer {
 
     pub(super) fn timeout(&self, upstream: &UpstreamEndpoint) -> Duration {
         upstream.connect_timeout.unwrap_or(self.timeout)
+    }
+
+    /// A proxy whose machine has accepted the connection may only be starved. Where the request has no better endpoint,
+    /// waiting for it beats an error.
+    fn handshake_timeout(&self, upstream: &UpstreamEndpoint) -> Duration {
+        let is_last_resort = !upstream.has_others || upstream.stats.is_ejected();
+        let factor = if is_last_resort { LAST_RESORT_PATIENCE } else { 1 };
+        upstream.connect_timeout.unwrap_or(self.timeout * factor)
     }
 
     async fn handshake_in_cluster(
@@ -299,12 +310,9 @@ impl UpstreamDialer {
         let began = clock::now();
         let server = upstream.cluster_ip_peers.clone();
         let server = server.unwrap_or_else(|| ExpectedPeer::id(endpoint.identity.clone()));
-        let stream = tokio::time::timeout(
-            self.timeout(upstream),
-            self.connect_mutual_tls(tcp, name, &server, alpn),
-        )
-        .await;
-        let stream = stream.map_err(|_| HandshakeError::TimedOut(gateway.cloned()))??;
+        let limit = self.handshake_timeout(upstream);
+        let stream = tokio::time::timeout(limit, self.connect_mutual_tls(tcp, name, &server, alpn)).await;
+        let stream = stream.map_err(|_| HandshakeError::TimedOut(gateway.cloned(), limit))??;
         if let Some(gateway) = gateway {
             gateway.stats.record_activity(self.health.started.elapsed());
         }

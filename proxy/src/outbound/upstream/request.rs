@@ -146,11 +146,7 @@ pub(crate) async fn send_attempt(
     sampling: Sampling,
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
-    (deadline, per_try, should_leave): (
-        &mut RequestDeadline,
-        Option<Duration>,
-        impl Fn(&ConnectionLease) -> bool,
-    ),
+    (deadline, per_try, should_leave): (&mut RequestDeadline, Option<Duration>, impl Fn() -> bool),
     respond: &mut impl ResponseWriter,
 ) -> Result<UpstreamResponse, AttemptError> {
     let upstream = &endpoint.upstream;
@@ -197,7 +193,7 @@ pub(crate) async fn send_attempt(
         let stop = |cx: &mut Context<'_>, request: &ReplayBody<_>, is_uploaded| {
             // Polled only for its wake-up, and never after it has completed.
             has_changed = has_changed || can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
-            if can_fail_over && transport.status().is_unresponsive() && request.can_replay() && should_leave(&lease) {
+            if can_fail_over && transport.status().is_unresponsive() && request.can_replay() && should_leave() {
                 return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
             }
             let is_uploaded = is_uploaded || call.upgrade.is_some();

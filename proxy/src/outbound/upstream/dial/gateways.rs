@@ -55,7 +55,7 @@ impl UpstreamDialer {
                         unreachable.insert(at);
                         upstream.has_others && unreachable.len() >= UNREACHABLE_MAX.min(gateways.len())
                     }
-                    Err(HandshakeError::TimedOut(_)) => upstream.has_others,
+                    Err(HandshakeError::TimedOut(..)) => upstream.has_others,
                     Err(HandshakeError::Closed(_)) => false,
                     Ok(_) | Err(HandshakeError::UnrecognizedName | HandshakeError::Other(_)) => true,
                 };
