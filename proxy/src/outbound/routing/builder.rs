@@ -166,11 +166,23 @@ impl RouteBuilder {
         pace.ramp = warmup.unwrap_or(pace.ramp);
         let recovering = memory.expire_recoveries(now, &pace);
         let query = self.build_query(view, entry, &target, &source);
-        let mut evidence = cache.health_observations(&target, now, &pace);
-        let mut plan = route::build_plan(&query, &evidence);
+        let mut plan = route::build_plan(&query, &cache.health_observations(&target, now, &pace));
+        if cache
+            .steering
+            .entry(target.clone())
+            .or_default()
+            .change_evidence(plan.evidence, now)
+        {
+            for candidate in plan.candidates() {
+                cache.endpoint_stats(&candidate.endpoint.id).forget_bad_responses();
+            }
+            plan = route::build_plan(&query, &cache.health_observations(&target, now, &pace));
+        }
+
         let rule = policy.and_then(|state| state.policy.outliers.as_ref());
         let is_ignored = rule.is_some_and(|rule| outlier_detection::is_below_panic_threshold(rule, &plan));
         if is_ignored {
+            let mut evidence = cache.health_observations(&target, now, &pace);
             evidence.is_panic_mode = true;
             plan = route::build_plan(&query, &evidence);
         }

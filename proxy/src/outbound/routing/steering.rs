@@ -7,7 +7,7 @@ use mesh::{
     model::{EndpointId, View},
     ops::MetricsRegistry,
     route::{
-        DegradedCause, FailoverPlan, HealthState, LocalityTier, RouteCandidate, TierKey, TierSteering,
+        DegradedCause, EvidenceKinds, FailoverPlan, HealthState, LocalityTier, RouteCandidate, TierKey, TierSteering,
         eject::{FailureKind, MonotonicTime},
         outcome::{OutcomeController, OutcomeEvent},
     },
@@ -43,6 +43,8 @@ pub(crate) struct RouteSteering {
     requests_per_second: f64,
     is_in_use: bool,
     next_sharing: MonotonicTime,
+    /// What the FailoverPolicy allowed for the last plan.
+    evidence: Option<EvidenceKinds>,
     /// The route must be rebuilt.
     pub(crate) is_changed: bool,
 }
@@ -66,6 +68,15 @@ impl RouteSteering {
             Some((self.controller.moved_cause(tier).filter(|_| is_current)?, ids.collect()))
         };
         plan.tiers.iter().filter_map(describe).collect()
+    }
+
+    /// Forgets all outcomes if other kinds of evidence count from now on. Returns whether it did.
+    pub(crate) fn change_evidence(&mut self, evidence: EvidenceKinds, now: MonotonicTime) -> bool {
+        let has_changed = self.evidence.replace(evidence).is_some_and(|before| before != evidence);
+        if has_changed {
+            self.reset(now);
+        }
+        has_changed
     }
 
     /// Records the tiers of the rebuilt route.

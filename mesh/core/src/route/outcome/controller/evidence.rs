@@ -41,7 +41,9 @@ impl OutcomeController {
             let sum = |all: &Histories| OutcomeHistory::sum(tier.endpoints.iter().filter_map(|it| all.get(&it.0)));
             contradicts(&sum(&histories), &sum(&pool.0))
         };
-        self.is_pooled = !pool.0.is_empty() && !self.tiers.iter().any(disagrees);
+        // Other clients may have another policy.
+        let follows_outcomes = self.evidence.errors || self.evidence.latency;
+        self.is_pooled = follows_outcomes && !pool.0.is_empty() && !self.tiers.iter().any(disagrees);
         for (id, pooled) in pool.0.iter().filter(|_| self.is_pooled) {
             let history = histories.entry(id.clone()).or_default();
             // The pool includes this client's outcomes, except for the latest.
