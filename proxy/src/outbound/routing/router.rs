@@ -9,6 +9,7 @@ use mesh::{
     traffic::RequestResult,
 };
 use metrics::Counter;
+use tracing::debug;
 
 use super::{context::RequestContext, route::OutboundRoute, route_action::SelectedBackend, state::OutboundWorker};
 use crate::{
@@ -208,6 +209,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             if self.attempts.has_shed(&endpoint) {
                 self.router.waiting.pause();
             }
+            self.log_attempt(&endpoint);
             self.announce_deadline(call);
             self.attempts.announce_attempt(&route.balancer, &endpoint, call);
             let result = self.attempt(&mut endpoint, call, began, respond).await;
@@ -216,6 +218,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             };
             next = self.attempts.sequence.next_endpoint(&route.balancer);
             if next.is_none() {
+                debug!(
+                    service = route.label,
+                    reason = "no other endpoint may take it",
+                    "not retrying"
+                );
                 break;
             }
             if self.router.retry_policy().is_some() && !self.attempts.sequence.was_shed {
@@ -228,6 +235,33 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             began = local.shared.health.started.elapsed();
         }
         Ok(())
+    }
+
+    fn log_attempt(&self, endpoint: &RouteEndpoint) {
+        debug!(
+            service = self.router.route.label,
+            rule = self.router.backend.map(|it| tracing::field::display(&it.entry.name)),
+            attempt = self.attempts.sequence.tried.len() + 1,
+            endpoint = %endpoint.upstream.endpoint.id,
+            tier = %endpoint.standing.tier,
+            "endpoint picked"
+        );
+    }
+
+    /// Admits the retry that the policy asks for, or says why there is none.
+    fn admit_retry(&mut self, decision: RetryDecision) -> Result<(), &'static str> {
+        if !self.body.can_replay() {
+            Err("the body cannot be replayed")
+        } else if !self.attempts.sequence.can_retry() {
+            Err("no attempt is left, or the request has broken two endpoints")
+        } else if !self
+            .limiter
+            .try_acquire(decision, self.router.local.shared.health.started)
+        {
+            Err("the retry budget is used up")
+        } else {
+            Ok(())
+        }
     }
 
     /// Only a rule's timeout becomes a gRPC deadline, which also ends a stream. `outbound.request_timeout` does not.
@@ -347,20 +381,29 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         }
         self.attempts.sequence.tried.push(endpoint);
         let decision = self.limiter.decide(result.as_ref().map(|it| (&it.head, it.result)));
-        let mut may_retry = decision != RetryDecision::Stop && self.body.can_replay();
         match result {
             Ok(response) => {
                 self.attempts.record_response(&response);
-                may_retry &= self.attempts.sequence.can_retry();
+                let may_retry =
+                    decision != RetryDecision::Stop && self.body.can_replay() && self.attempts.sequence.can_retry();
                 // The response stays as a fallback, but the next attempt needs the rest of the request body.
                 self.last_response = Some(if may_retry { response.without_upload() } else { response });
             }
-            Err(error) => {
-                self.attempts.record_error(error, &route.label, began)?;
-                may_retry &= self.attempts.sequence.can_retry();
-            }
+            Err(error) => self.attempts.record_error(error, &route.label, began)?,
         }
-        if !may_retry || !self.limiter.try_acquire(decision, shared.health.started) {
+
+        debug!(
+            service = route.label,
+            status = status.map(|it| it.as_u16()),
+            error = self.attempts.last_error.as_ref().filter(|_| status.is_none()),
+            retry = ?decision,
+            "attempt ended"
+        );
+        if decision == RetryDecision::Stop {
+            return Ok(None);
+        }
+        if let Err(reason) = self.admit_retry(decision) {
+            debug!(service = route.label, reason, "not retrying");
             return Ok(None);
         }
         self.trace.iter_mut().for_each(|trace| trace.mark_failed(status));

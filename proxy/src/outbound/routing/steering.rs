@@ -13,7 +13,7 @@ use mesh::{
     },
     subscribe::OutcomeExchange,
 };
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::route::OutboundRoute;
 use crate::outbound::upstream::{endpoint::LoadBalancer, health::HealthTracker, sampler::OutcomeSampler};
@@ -136,7 +136,10 @@ impl RouteSteering {
         {
             apply_event(&event, route, health, metrics);
         }
-        self.is_changed |= self.decisions() != before;
+        if self.decisions() != before {
+            self.is_changed = true;
+            self.log_shares(&route.label);
+        }
         self.update_endpoints(route, health, now);
         let is_troubled = self.controller.is_troubled();
         if is_troubled || now >= self.next_sharing {
@@ -148,6 +151,14 @@ impl RouteSteering {
             );
         }
         true
+    }
+
+    fn log_shares(&self, service: &str) {
+        for tier in &self.tiers {
+            let TierSteering { keep, trial_share, .. } = self.controller.steering(tier);
+            let (loss, slow_probability) = self.controller.estimates(tier).unzip();
+            debug!(service, %tier, keep, trial_share, loss, slow_probability, "shares changed");
+        }
     }
 
     fn decisions(&self) -> (Vec<TierDecisions>, bool) {

@@ -231,6 +231,13 @@ impl OutcomeController {
         self.state(tier).map(|state| state.steering).unwrap_or_default()
     }
 
+    /// A tier's estimated loss rate, and the probability that it is slow.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn estimates(&self, tier: &TierKey) -> Option<(f64, f64)> {
+        self.state(tier).map(|it| (it.estimate.loss.mean(), it.estimate.slow()))
+    }
+
     /// The rank of a diverted tier for requests that the others have no room for, best first. `None` if it is down.
     #[must_use]
     pub fn overflow_rank(&self, tier: &TierKey) -> Option<u8> {
