@@ -344,7 +344,8 @@ impl ProxyTelemetry {
         let duration = request.began.at.elapsed();
         let (edge, received, response) = (request.edge, request.received, &request.response);
         let outcome = response.outcome(request.is_grpc, request.aborted_by);
-        let failure = response.failure_name(outcome.grpc, request.aborted_by);
+        let result = response.result(outcome.grpc, request.aborted_by);
+        let failure = result.failure_name();
         if request.is_tunnel && response.is_success() {
             edge.flow.record_connection(received, response.bytes);
         } else {
@@ -353,6 +354,9 @@ impl ProxyTelemetry {
                 edge.record_for_registry(failure, duration_us);
             } else {
                 self.record_long_request(request, failure, duration);
+            }
+            if failure.is_none() && result.is_client_error() {
+                edge.record_client_error();
             }
             let is_whole_http = response.is_unsized_http() && response.is_success() && request.aborted_by.is_none();
             if side == ReporterSide::Client && failure.is_some() {

@@ -136,6 +136,9 @@ pub struct RequestStats {
     /// Requests that went elsewhere because these endpoints had no capacity for them. Not stored.
     #[serde(skip)]
     pub spilled: u32,
+    /// The requests that did not fail, but got a [client error](RequestResult::is_client_error). Not stored.
+    #[serde(skip)]
+    pub client_errors: u32,
 }
 
 impl RequestStats {
@@ -185,6 +188,7 @@ impl RequestStats {
         self.times.merge(&other.times);
         self.retries = self.retries.saturating_add(other.retries);
         self.spilled = self.spilled.saturating_add(other.spilled);
+        self.client_errors = self.client_errors.saturating_add(other.client_errors);
         self.waiting.merge(&other.waiting);
         for (reason, count) in &other.failed {
             // Reserve one entry for `other`.

@@ -149,6 +149,12 @@ impl EdgeMetrics {
         }
     }
 
+    pub(super) fn record_client_error(&self) {
+        if let Some(tally) = &self.report {
+            tally.client_errors.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// Counts a TCP connection as a request in the report for the registry, once it is established or has failed.
     pub(crate) fn record_connect_result(&self, result: Result<(), Reason>, duration: Duration) {
         let failure = result.err().map(Reason::failure_name);

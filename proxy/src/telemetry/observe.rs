@@ -147,11 +147,15 @@ impl ResponseSummary {
 
     /// The name of the failure in traffic reports, or `None` if the request did not fail.
     pub(super) fn failure_name(&self, grpc: Option<u8>, aborted_by: Option<AbortingPeer>) -> Option<&'static str> {
+        self.result(grpc, aborted_by).failure_name()
+    }
+
+    pub(super) fn result(&self, grpc: Option<u8>, aborted_by: Option<AbortingPeer>) -> RequestResult {
         let reason = self.reason(aborted_by);
         // Without its body, the response is of no use.
         let is_incomplete = self.is_body_abandoned && reason == Some(Reason::ClientLeft);
         let status = if is_incomplete { 0 } else { self.code };
-        RequestResult { status, grpc, reason }.failure_name()
+        RequestResult { status, grpc, reason }
     }
 
     /// Whether the status is 2xx.

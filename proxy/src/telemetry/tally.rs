@@ -56,6 +56,7 @@ pub(super) struct TrafficReportCounters {
     failed: [AtomicU32; FAILURE_REASONS.len()],
     pub(super) retries: AtomicU32,
     pub(super) spilled: AtomicU32,
+    pub(super) client_errors: AtomicU32,
     /// The longest time to the headers of a successful response in milliseconds, plus 1; 0 if there was none.
     slowest_start: AtomicU32,
 }
@@ -68,6 +69,7 @@ impl TrafficReportCounters {
             failed: Default::default(),
             retries: AtomicU32::new(0),
             spilled: AtomicU32::new(0),
+            client_errors: AtomicU32::new(0),
             slowest_start: AtomicU32::new(0),
         }
     }
@@ -114,6 +116,7 @@ impl TrafficReportCounters {
             failed: failed.filter(|(_, count)| *count > 0).collect(),
             retries: taken(&self.retries),
             spilled: taken(&self.spilled),
+            client_errors: taken(&self.client_errors),
             ..RequestStats::default()
         };
         (counts != RequestStats::default()).then_some((&self.key, counts))

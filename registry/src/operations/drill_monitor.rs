@@ -18,10 +18,10 @@ use mesh::{
     rules::drill_effect::exported_with,
     traffic::{
         TrafficCaller,
-        guard::{
-            BASELINE_WINDOWS, DrillGuard, GuardBreach, GuardWindow, NO_DATA_TIMEOUT, build_flag_guards, find_breach_in,
+        guard::{BASELINE_WINDOWS, DrillGuard, GuardBreach, NO_DATA_TIMEOUT, build_flag_guards},
+        verdict::{
+            DrillEvidence, EffectEvidence, SUCCEEDED, describe_pinned as name_first_services, find_harm, judge_drill,
         },
-        verdict::{DrillEvidence, EffectEvidence, judge_drill},
     },
 };
 use proto::{
@@ -121,7 +121,7 @@ impl DrillMonitor {
     /// For a drill that ran to its planned end: its outcome, and why.
     pub(crate) fn verdict(&self, run: &pb::DrillRun) -> (&'static str, pb::DrillVerdict) {
         let mut missing = self.list_missing(run).into_iter();
-        judge_drill(&DrillEvidence {
+        let (outcome, mut verdict) = judge_drill(&DrillEvidence {
             guards: self.guards(),
             baseline: &self.tally.baseline,
             stats: &self.tally.whole,
@@ -130,7 +130,14 @@ impl DrillMonitor {
             effect: self.collect_effect_evidence(run),
             streams: self.tally.collect_streams(run),
             unmeasured: missing.find(|missing| missing.is_decisive).map(|missing| missing.text),
-        })
+        });
+
+        let untested = self.tally.list_untested(run);
+        if let (SUCCEEDED, Some(&first)) = (outcome, untested.first()) {
+            verdict.text += &format!("; not tested: {}", name_first_services(&untested));
+            first.clone_into(&mut verdict.service);
+        }
+        (outcome, verdict)
     }
 
     /// Whether the verdict needs the counts of a peer that the drill disconnected, and they have not arrived yet.
@@ -217,15 +224,20 @@ impl DrillMonitor {
         let heard_at_ms = self.proxies_heard_at_ms.filter(|_| !is_measured).unwrap_or(now_ms);
         self.proxies_heard_at_ms = Some(heard_at_ms);
         let flags = run.spec.as_ref().and_then(|spec| spec.guards.as_ref());
-        if run.ended_at_ms != 0 || self.guards().is_empty() || flags.is_some_and(|flags| flags.disabled) {
+        if run.ended_at_ms != 0 || flags.is_some_and(|flags| flags.disabled) {
             return None;
         }
-        let find = |stats, window| find_breach_in(self.guards(), &self.tally.baseline, stats, window);
-        let breach = find(&self.tally.whole, GuardWindow::Whole);
-        if let Some(breach) = breach.or_else(|| find(&self.tally.latest, GuardWindow::Recent)) {
-            return Some(self.breach.insert(breach).to_verdict("breach"));
+        let (stats, elapsed) = ([&self.tally.whole, &self.tally.latest], Duration::from_millis(now_ms));
+        if let Some(breach) = find_harm(self.guards(), &self.tally.baseline, stats, elapsed) {
+            let cause = if breach.guard.is_empty() {
+                "not-served"
+            } else {
+                "breach"
+            };
+            return Some(self.breach.insert(breach).to_verdict(cause));
         }
-        (Duration::from_millis(now_ms.saturating_sub(heard_at_ms)) > NO_DATA_TIMEOUT).then(|| pb::DrillVerdict {
+        let is_blind = Duration::from_millis(now_ms.saturating_sub(heard_at_ms)) > NO_DATA_TIMEOUT;
+        (is_blind && !self.guards().is_empty()).then(|| pb::DrillVerdict {
             cause: "no-measurements".to_owned(),
             text: format!(
                 "no measurements from the proxies of {} for {} s, so the guards cannot be checked",

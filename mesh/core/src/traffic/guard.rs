@@ -9,7 +9,7 @@ use proto::admin::v1::{self as pb, Objective};
 use serde::Serialize;
 
 pub use self::fault::FaultTargetStats;
-pub(super) use self::fault::TargetResult;
+pub(super) use self::fault::{EARLY_TIME, TargetResult};
 use super::{RequestStats, TrafficEdge, budget::MISSED_MIN};
 use crate::rules::{
     SloTarget,
@@ -70,7 +70,10 @@ impl GuardBreach {
     pub fn to_verdict(&self, cause: &str) -> pb::DrillVerdict {
         pb::DrillVerdict {
             cause: cause.to_owned(),
-            text: format!("{} violated the guard {}: {}", self.service, self.guard, self.measured),
+            text: match self.guard.as_str() {
+                "" => format!("{} was not served: {}", self.service, self.measured),
+                guard => format!("{} violated the guard {guard}: {}", self.service, self.measured),
+            },
             service: self.service.clone(),
             guard: self.guard.clone(),
             limit_ms: self.limit_ms.map_or(0, |limit| limit as u64),
@@ -98,8 +101,8 @@ pub struct DrillStats {
     /// region would hide failures elsewhere.
     outside: StatsByService,
     evacuated: Option<String>,
-    /// The target of a fault. It cannot end the drill, and is judged by `fault`.
-    exempt: Option<String>,
+    /// The target of a fault. It is judged by `fault`.
+    pub(super) exempt: Option<String>,
     pub fault: FaultTargetStats,
 }
 
@@ -256,6 +259,13 @@ impl DrillGuard {
         let target = latest.exempt.as_ref()?;
         let applies = self.service.as_ref().is_none_or(|service| service == target);
         applies.then(|| latest.fault.check(self, target))
+    }
+
+    pub(super) fn find_target_breach(&self, latest: &DrillStats) -> Option<GuardBreach> {
+        match self.check_fault_target(latest)? {
+            TargetResult::Missed(breach) => Some(breach),
+            TargetResult::Met | TargetResult::Unsure => None,
+        }
     }
 
     /// Describes the service with the highest miss rate, or returns `None` if no guarded service had requests.

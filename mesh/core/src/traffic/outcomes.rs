@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto::admin::v1::RequestOutcomes;
 
-use super::{LatencyHistogram, RequestStats};
+use super::{LatencyHistogram, RequestStats, client_errors::ClientErrorRate};
 
 /// The kind of a failure reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,6 +82,32 @@ impl RequestStats {
                 FailureClass::Denied | FailureClass::RateLimited
             )
         })
+    }
+
+    /// The requests that got a response which is no error of any kind.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn served(&self) -> u64 {
+        self.requests()
+            .saturating_sub(self.failures() + u64::from(self.client_errors))
+    }
+
+    /// The part of the client errors that exceeds the highest of the `usual` rates, if there clearly is one.
+    #[doc(hidden)]
+    pub fn excess_client_errors<'a>(&self, usual: impl Iterator<Item = &'a Self>) -> Option<f64> {
+        let rate = |it: &Self| ClientErrorRate {
+            errors: it.client_errors.into(),
+            responses: it.served() as f64 + f64::from(it.client_errors),
+        };
+        rate(self).excess_over(usual.map(rate).reduce(ClientErrorRate::max)?)
+    }
+
+    /// Counts this part of the client errors as failures.
+    #[doc(hidden)]
+    pub fn fail_client_errors(&mut self, part: f64) {
+        let failed = (f64::from(self.client_errors) * part).round() as u32;
+        self.client_errors -= failed;
+        self.failed.extend((failed > 0).then(|| ("unusual-4xx".into(), failed)));
     }
 
     /// Counts the finished and the overdue requests by result.

@@ -4,7 +4,7 @@
 mod movement;
 mod streams;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use proto::admin::v1 as pb;
 
@@ -16,7 +16,10 @@ use super::{
     RequestStats,
     budget::MISSED_MIN,
     count_failed, count_total,
-    guard::{DrillGuard, DrillStats, GuardBreach, GuardWindow, REQUESTS_MIN, StatsByService, TargetResult},
+    guard::{
+        DrillGuard, DrillStats, EARLY_TIME, GuardBreach, GuardWindow, RECENT_WINDOW, REQUESTS_MIN, StatsByService,
+        TargetResult, find_breach_in,
+    },
 };
 
 pub const SUCCEEDED: &str = "SUCCEEDED";
@@ -104,9 +107,6 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
     let failures = |service: &str| evidence.stats.all.get(service).map(|counts| counts.slo_misses(None));
     if let Some(worst) = unserved.values().max_by_key(|breach| failures(&breach.service)) {
         let mut verdict = worst.to_verdict("not-served");
-        if worst.guard.is_empty() {
-            verdict.text = format!("{} was not served: {}", worst.service, worst.measured);
-        }
         verdict.text += &describe_others(unserved.len());
         return (FAILED, verdict);
     }
@@ -136,11 +136,7 @@ pub fn find_unserved(
     let find_breaches = |guard: &DrillGuard, window| -> Vec<GuardBreach> {
         let whole = guard.find_breaches(baseline, stats, window);
         let at_end = guard.find_breaches(baseline, latest, GuardWindow::Recent);
-        let of_target = guard.check_fault_target(latest).and_then(|result| match result {
-            TargetResult::Missed(breach) => Some(breach),
-            TargetResult::Met | TargetResult::Unsure => None,
-        });
-        whole.chain(at_end).chain(of_target).collect()
+        whole.chain(at_end).chain(guard.find_target_breach(latest)).collect()
     };
     let mut unserved = BTreeMap::new();
     for guard in guards {
@@ -159,6 +155,35 @@ pub fn find_unserved(
         }
     }
     unserved
+}
+
+/// The breach that ends a drill `elapsed` after its start: of a guard, or else of the default success rate.
+#[doc(hidden)]
+#[must_use]
+pub fn find_harm(
+    guards: &[DrillGuard],
+    baseline: &[StatsByService],
+    [whole, latest]: [&DrillStats; 2],
+    elapsed: Duration,
+) -> Option<GuardBreach> {
+    let windows = [(whole, GuardWindow::Whole), (latest, GuardWindow::Recent)];
+    let breach = windows
+        .into_iter()
+        .find_map(|(stats, window)| find_breach_in(guards, baseline, stats, window));
+    // A fault's target and its callers must fail for a moment before their clients can leave.
+    let is_fault = latest.exempt.is_some();
+    if breach.is_some() || is_fault && elapsed < EARLY_TIME + RECENT_WINDOW {
+        return breach;
+    }
+
+    let default = build_default_guard();
+    let windows = windows
+        .into_iter()
+        .filter(|(_, window)| !is_fault || *window == GuardWindow::Recent);
+    let of_others = windows.flat_map(|(stats, window)| default.find_breaches(baseline, stats, window));
+    let mut by_default = default.find_target_breach(latest).into_iter().chain(of_others);
+    let of_target = guards.iter().find_map(|guard| guard.find_target_breach(latest));
+    of_target.or_else(|| by_default.find(|breach| has_default_guard(guards, &breach.service)))
 }
 
 fn build_default_guard() -> DrillGuard {
@@ -189,10 +214,6 @@ fn describe_requests<'a>(services: impl Iterator<Item = &'a RequestStats>) -> St
     format!("{failed} of {total} requests failed")
 }
 
-fn count_succeeded(counts: &RequestStats) -> u64 {
-    counts.outcomes().succeeded
-}
-
 fn build_too_few(requests: u64, what: &str) -> DrillJudgment {
     let text = format!("too few {what}: {requests}, and a verdict needs {REQUESTS_MIN}; repeat the drill under load");
     build_judgment(INCONCLUSIVE, "no-traffic", text)
@@ -218,7 +239,7 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
     }
     // A service that was already failing violates no guard, but its failures prove nothing either.
     let served = affected.iter().map(|(service, requests)| {
-        let succeeded = stats.get(*service).map_or(0, count_succeeded);
+        let succeeded = stats.get(*service).map_or(0, RequestStats::served);
         succeeded.min(requests.round() as u64)
     });
     let served: u64 = served.sum();
@@ -261,7 +282,7 @@ fn judge_link_cut(peer: &str, was_cut: bool, leaked: u64, stats: &StatsByService
         let text = format!("the link to {peer} was already down, or did not stay down during the drill");
         return build_judgment(INCONCLUSIVE, "no-effect", text);
     }
-    let served = stats.values().map(count_succeeded).sum();
+    let served = stats.values().map(RequestStats::served).sum();
     if served < REQUESTS_MIN {
         return build_too_few(served, "requests were served");
     }

@@ -13,6 +13,8 @@ use crate::model::{RegionId, ServiceName, WireError};
 /// Longer version labels are truncated.
 const VERSION_BYTES_MAX: usize = 63;
 const REASON_BYTES_MAX: usize = 32;
+/// The histogram class that counts client errors. A released message can get no field, and all releases ignore this class.
+const CLIENT_ERROR_CLASS: u32 = 65_535;
 
 impl TrafficCallee {
     /// Creates a traffic destination. `version` is the endpoints' `version` label, truncated if too long.
@@ -30,7 +32,11 @@ impl TrafficCallee {
 /// Encodes a proxy's traffic report. The caller is omitted, because the registry takes it from the certificate.
 #[must_use]
 pub fn encode_report(callee: &TrafficCallee, counts: &RequestStats) -> pb::Traffic {
-    let (classes, bucket_counts) = encode_buckets(&counts.times);
+    let (mut classes, mut bucket_counts) = encode_buckets(&counts.times);
+    if counts.client_errors > 0 {
+        classes.push(CLIENT_ERROR_CLASS);
+        bucket_counts.push(counts.client_errors);
+    }
     let (waiting_classes, waiting_counts) = encode_buckets(&counts.waiting.ages);
     pb::Traffic {
         service: callee.service.to_string(),
@@ -96,9 +102,11 @@ impl RequestStats {
             (reason.as_str().into(), count)
         });
         let failed = failed.filter(|(_, count)| *count > 0).collect();
+        let client_errors = counts.last().filter(|_| classes.last() == Some(&CLIENT_ERROR_CLASS));
         Ok(Self {
             times,
             failed,
+            client_errors: client_errors.map_or(0, |count| left.min(*count)),
             ..Self::default()
         })
     }
@@ -133,9 +141,14 @@ impl TrafficEdge {
     /// Encodes this service graph edge and its statistics for an API response.
     #[must_use]
     pub fn to_proto(&self, counts: &RequestStats) -> pb::Traffic {
+        // Other programs may add up all classes.
+        let counts = RequestStats {
+            client_errors: 0,
+            ..counts.clone()
+        };
         pb::Traffic {
             caller: self.caller.to_string(),
-            ..encode_report(&self.callee, counts)
+            ..encode_report(&self.callee, &counts)
         }
     }
 

@@ -21,6 +21,7 @@ pub(super) const SKIPPED: &str = "SKIPPED";
 
 /// The lease of an attached drill and of a traffic override. If renewals stop, traffic is back within this time.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
+const WITHDRAWN_PROOF_LEVEL: u32 = 13;
 const TIMELINE_EVENTS_MAX: usize = 50;
 const PREDICTION_BYTES_MAX: usize = 32 << 10;
 /// Further room for the names of the services that stay by policy, which the verdict needs: enough for 2,000.
@@ -59,6 +60,8 @@ pub(super) struct StoredDrill {
     pub(super) run: pb::DrillRun,
     pub(super) checkpoint: Vec<u8>,
     pub(super) schedule: Option<ObjectId>,
+    /// Not while the region has nodes that would take the withdrawal for a proof.
+    may_withdraw_proof: bool,
 }
 
 impl StoredDrill {
@@ -85,6 +88,7 @@ impl StoredDrill {
             run,
             checkpoint: Vec::new(),
             schedule: None,
+            may_withdraw_proof: false,
         }
     }
 
@@ -101,19 +105,16 @@ impl StoredDrill {
             run,
             checkpoint: record.run.checkpoint.clone(),
             schedule: record.run.schedule.clone(),
+            may_withdraw_proof: state.level() >= WITHDRAWN_PROOF_LEVEL,
         })
     }
 
     /// Stores this copy, unless the record has changed since it was read.
     pub(super) fn to_command(&self) -> CatalogCommand {
-        let has_open_streams = self.run.verdict.as_ref().is_some_and(|it| it.open_streams > 0);
-        let is_proof =
-            self.run.outcome == SUCCEEDED && !has_open_streams && planned_percent(&self.spec, Duration::MAX) == 100;
         let run = DrillRunState {
             phase: self.phase,
             target: drill_target(&self.spec),
-            // A drill sees only the shared services of another region.
-            proves: evacuated_region(&self.spec).filter(|region| is_proof && region.as_str() == self.run.origin),
+            proves: self.run.origin.parse().ok().filter(|_| self.decides_proof()),
             schedule: self.schedule.clone(),
             term: self.term,
             report: self.run.encode_to_vec(),
@@ -123,6 +124,23 @@ impl StoredDrill {
             id: self.id.clone(),
             expected: self.revision,
             run: Box::new(run),
+        }
+    }
+
+    /// A full evacuation that has tested everything proves the region, and any failed one withdraws that. A drill sees
+    /// only the shared services of another region, so it decides nothing there.
+    fn decides_proof(&self) -> bool {
+        let is_full = evacuated_region(&self.spec).is_some() && planned_percent(&self.spec, Duration::MAX) == 100;
+        let is_complete = self
+            .run
+            .verdict
+            .as_ref()
+            .is_some_and(|it| it.open_streams == 0 && it.service.is_empty());
+        match self.run.outcome.as_str() {
+            _ if drill_target(&self.spec) != region_target(&self.run.origin) => false,
+            SUCCEEDED => is_full && is_complete,
+            FAILED => self.may_withdraw_proof,
+            _ => false,
         }
     }
 

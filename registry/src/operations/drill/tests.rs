@@ -128,6 +128,16 @@ fn detached_drill_is_renewed_ends_as_planned_and_proves_the_region() {
     drill.mark_finished(DrillEnding::new(SUCCEEDED, "", "served"));
     assert!(fixture.commit(&drill, |commands| commands.drill.to_command()));
     assert!(fixture.world.state.drill_proof(&parse_id("eu")).is_some());
+    let mut untested = drill.clone();
+    untested.run.verdict.as_mut().unwrap().service = "idle.shop".to_owned();
+    assert!(matches!(untested.to_command(), CatalogCommand::PutDrillRun { run, .. } if run.proves.is_none()));
+
+    let mut later = fixture.drill();
+    (later.id, later.revision, later.run.outcome) = (parse_id("later"), None, "FAILED".to_owned());
+    fixture.world.at += 1_000;
+    assert!(fixture.commit(&later, |commands| commands.drill.to_command()));
+    assert!(fixture.world.state.drill_proof(&parse_id("eu")).is_none());
+
     drill.run.verdict.as_mut().unwrap().open_streams = 1;
     let command = drill.to_command();
     assert!(matches!(command, CatalogCommand::PutDrillRun { run, .. } if run.proves.is_none()));

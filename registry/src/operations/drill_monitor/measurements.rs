@@ -131,6 +131,17 @@ impl DrillMonitor {
         if let Some(text) = streams.describe_open().filter(|_| run.ended_at_ms != 0) {
             add(text, false);
         }
+        for service in self
+            .tally
+            .list_untested(run)
+            .into_iter()
+            .filter(|_| run.ended_at_ms != 0)
+        {
+            add(
+                format!("{service}: no request moved and was served, so its standby is untested"),
+                false,
+            );
+        }
         missing.sort_by_key(|missing| !missing.is_decisive);
         missing
     }

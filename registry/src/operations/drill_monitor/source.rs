@@ -146,6 +146,7 @@ fn subtract_stats(total: &RequestStats, known: &RequestStats) -> RequestStats {
         let known = buckets.get(&bucket).copied().unwrap_or(0);
         new.times.add_to_bucket(bucket, count.saturating_sub(known));
     }
+    new.client_errors = total.client_errors.saturating_sub(known.client_errors);
     for (reason, count) in &total.failed {
         let known = known.failed.get(reason).copied().unwrap_or(0);
         if *count > known {

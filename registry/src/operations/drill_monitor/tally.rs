@@ -273,6 +273,9 @@ impl DrillTally {
         for (_, counts, _) in &self.recent {
             merge_counts(&mut latest, counts);
         }
+        fail_unusual_client_errors(&mut totals, &baseline);
+        fail_unusual_client_errors(&mut latest, &baseline);
+
         let sum = sum_stats(&latest);
         let counted_at_ms = now_ms.saturating_sub(REPORT_INTERVAL_MS / 2).min(horizon_ms);
         self.series
@@ -304,6 +307,19 @@ impl DrillTally {
             }
         }
         streams
+    }
+
+    /// The evacuated services of which no request is known to have moved and been served.
+    pub(super) fn list_untested(&self, run: &pb::DrillRun) -> Vec<&str> {
+        let pinned = BTreeSet::from_iter(list_pinned(run.prediction.as_ref()));
+        let is_tested = |service: &str| {
+            let mut movements = self.evacuation.iter().filter_map(|step| step.services.get(service));
+            movements.any(|it| it.affected > it.stayed) && self.whole.all.get(service).is_some_and(|it| it.served() > 0)
+        };
+        let evacuated = self.scoped.iter().map(String::as_str);
+        evacuated
+            .filter(|service| !pinned.contains(service) && !is_tested(service))
+            .collect()
     }
 
     fn note_shift(&mut self, run: &pb::DrillRun) {
@@ -373,6 +389,18 @@ impl RegionTally {
             }
             shares.retain(|_, (_, total)| window == 0 || *total >= 5 * REQUESTS_MIN);
             self.shares.extend(shares);
+        }
+    }
+}
+
+/// Compares each service as a whole with its baseline, because a drill changes which region gets whose requests.
+fn fail_unusual_client_errors(counts: &mut CalleeCounts, baseline: &[StatsByService]) {
+    let mut rows = Vec::from_iter(counts);
+    for rows in rows.chunk_by_mut(|one, other| one.0.service == other.0.service) {
+        let (service, mut sum) = (rows[0].0.service.to_string(), RequestStats::default());
+        rows.iter().for_each(|(_, stats)| sum.merge(stats));
+        if let Some(part) = sum.excess_client_errors(baseline.iter().filter_map(|it| it.get(&service))) {
+            rows.iter_mut().for_each(|(_, stats)| stats.fail_client_errors(part));
         }
     }
 }

@@ -1,4 +1,5 @@
 mod faults;
+mod proofs;
 
 use mesh::traffic::{bucket_index, count_total};
 use prost::Message;
@@ -81,7 +82,7 @@ impl TestDrill {
         self.now_ms += 1_000;
         let answers = reports.into_iter().map(|(region, mut report)| {
             report.age_ms = self.now_ms;
-            if self.now_ms == 1_000 {
+            if self.now_ms == 1_000 && report.baseline.is_empty() {
                 let traffic = vec![build_traffic(region, 1_000, 0)];
                 report.baseline = vec![TrafficWindow { traffic }; 2];
             }

@@ -44,7 +44,7 @@ pub struct DrillRunState {
     pub phase: DrillPhase,
     /// What the drill acts on, such as `region eu`. Two active drills cannot have the same target.
     pub target: String,
-    /// The region whose full evacuation succeeded.
+    /// The region whose full evacuation succeeded or, if the drill failed, whose proof it withdraws.
     pub proves: Option<RegionId>,
     /// The DrillSchedule that started the drill.
     pub schedule: Option<ObjectId>,

@@ -225,7 +225,8 @@ impl CatalogState {
     pub fn drill_proof(&self, region: &RegionId) -> Option<(&OverrideId, &Arc<DrillRunRecord>)> {
         let proofs = self.drill_runs();
         let proofs = proofs.filter(|(_, record)| record.run.proves.as_ref() == Some(region));
-        proofs.max_by_key(|(_, record)| record.updated_at)
+        let last = proofs.max_by_key(|(_, record)| record.updated_at);
+        last.filter(|(_, record)| record.run.decode_report().outcome != mesh::traffic::verdict::FAILED)
     }
 
     /// Checks that another drill may start on `target`.

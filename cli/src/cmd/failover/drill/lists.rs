@@ -58,6 +58,13 @@ pub(super) fn render_history(list: &pb::DrillRunList) -> String {
     let mut proofs = TextTable::new("REGION | LAST PROVEN (UTC) | DRILL");
     for proof in &list.proofs {
         let when = match proof.proven_at_ms {
+            0 if list
+                .runs
+                .iter()
+                .any(|run| run.outcome == mesh::traffic::verdict::FAILED) =>
+            {
+                "never, or failed since".to_owned()
+            }
             0 => "never".to_owned(),
             at => format_utc(at),
         };

@@ -10,7 +10,7 @@ use crate::traffic::RequestStats;
 /// The largest share of requests that probes take, and the same in the first seconds of a failover.
 const PROBE_SHARE: f64 = 0.03;
 const EARLY_PROBE_SHARE: f64 = 0.1;
-const EARLY_TIME: Duration = Duration::from_secs(10);
+pub(in crate::traffic) const EARLY_TIME: Duration = Duration::from_secs(10);
 /// A period without misses shows a recovery if this many were to be expected. Chance explains 5 % of those.
 const RECOVERY_MISSES_MIN: f64 = 3.0;
 

@@ -72,3 +72,23 @@ fn requests_that_a_rule_holds_in_the_faulty_region_are_no_probes() {
     drill.run.prediction = Some(pb::Prediction::default());
     assert_eq!(judge(drill, None, |_| (20, 980, 0)), "FAILED not-served");
 }
+
+#[test]
+fn fault_ends_once_its_clients_have_had_time_to_leave_and_still_fail() {
+    for (has_flag, in_eu, expected) in [
+        (true, 100, Some("breach")),
+        (false, 100, Some("not-served")),
+        (true, 1, None),
+    ] {
+        let mut drill = start_fault(60);
+        if has_flag {
+            drill.monitor.guards = TestDrill::new(60, &[]).monitor.guards;
+        }
+        let traffic = vec![build_traffic("eu", in_eu, in_eu), build_traffic("us", 100 - in_eu, 0)];
+        let verdict = (0..60).find_map(|_| drill.poll_own(traffic.clone()));
+        assert_eq!(
+            verdict.as_ref().map(|it| (it.cause.as_str(), drill.now_ms)),
+            expected.map(|it| (it, 12_000))
+        );
+    }
+}
