@@ -110,7 +110,7 @@ pub(crate) struct DrillOptions {
     /// The reason, shown in `isthmus drill list` and the report
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// End the drill if any service's success rate falls below this. ServiceLevelObjectives are enforced without a flag
+    /// End the drill if any service's success rate falls below this, instead of 99. ServiceLevelObjectives are enforced without a flag
     #[arg(long, value_name = "PERCENT", value_parser = parse_percentage)]
     pub(crate) min_success: Option<f64>,
     /// End the drill if any service's p99 latency exceeds this
@@ -119,6 +119,9 @@ pub(crate) struct DrillOptions {
     /// Never end the drill early because of failures or latency
     #[arg(long, conflicts_with_all = ["min_success", "max_p99"])]
     pub(crate) no_guards: bool,
+    /// Your own test or load. It starts 5 s before the drill and is repeated until the end. If it fails, so does the drill
+    #[arg(last = true, conflicts_with_all = ["detach", "no_guards"])]
+    pub(crate) command: Vec<String>,
 }
 
 #[derive(Debug, Args)]

@@ -216,6 +216,8 @@ macro_rules! with_grpc_methods {
                     tenant "drills of its services";
                 "ListDrillRuns" [Reader] fn list_drill_runs(pb::ListDrillRunsRequest) -> pb::DrillRunList,
                     tenant "drills of its services";
+                "ReportDrillCommand" [Operator] fn report_drill_command(pb::DrillCommandResult) -> pb::DrillRun,
+                    tenant "drills of its services";
                 "Evacuate" [Operator] fn evacuate(pb::EvacuateRequest) -> pb::Drill;
                 "WhatIf" [Reader Registry] "each peer reports only the services that it shares with this region"
                     fn what_if(pb::WhatIfRequest) -> pb::Prediction, tenant "its services";

@@ -18,7 +18,9 @@ mod worker;
 
 pub(crate) use admit::check_drill;
 pub(crate) use commands::build_override;
-pub(crate) use control::{end_run, fetch_run, generate_drill_id, list_runs, renew_run, start_run};
+pub(crate) use control::{
+    end_run, fetch_run, generate_drill_id, list_runs, record_command_result, renew_run, start_run,
+};
 pub(crate) use evacuation::{order_evacuation, undo_evacuation};
 pub(crate) use list::{EVACUATION_KIND, describe_own_override, list_active_drills};
 pub(crate) use runner::{run_unfinished_drills, run_upkeep};

@@ -98,6 +98,7 @@ fn list_rows() -> Vec<MethodRow> {
         Named what_if(team => admin::WhatIfRequest, scope: Some(team.endpoints()))
         Named get_drill_run(team => admin::GetDrillRunRequest, id: team.drill.clone())
         Named renew_drill(team => admin::RenewDrillRequest, id: team.drill.clone())
+        Named report_drill_command(team => admin::DrillCommandResult, id: team.drill.clone())
         Named end_drill(team => admin::EndDrillRequest, id: team.drill.clone())
         Named run_drill(team => admin::RunDrillRequest, spec: Some(team.fault()))
         Named remove_export(team => admin::RemoveExportRequest, service: team.service())

@@ -1,6 +1,7 @@
 //! `isthmus drill`: starts, follows and reports drills. The registry runs and judges them. A drill in the foreground
 //! lasts only while this command renews its lease, so traffic returns however the command exits.
 
+mod command;
 mod display;
 mod dry_run;
 mod follow;

@@ -67,6 +67,11 @@ impl AdminHandler {
         Ok(pb::Committed { position })
     }
 
+    pub(crate) async fn report_drill_command(&self, result: pb::DrillCommandResult) -> ApiResult<pb::DrillRun> {
+        let id: OverrideId = check_parsed_field("id", result.id.parse())?;
+        drill::record_command_result(&self.context, &id, &result).await
+    }
+
     /// Whether the registry runs this drill. Fails if a peer does.
     async fn is_drill_run(&self, id: &OverrideId) -> ApiResult<bool> {
         let state = self.latest_state().await?;

@@ -179,6 +179,13 @@ impl TenantMethods for TenantAdmin {
         self.handler.renew_drill(request).await
     }
 
+    async fn report_drill_command(&self, request: pb::DrillCommandResult) -> ApiResult<pb::DrillRun> {
+        self.scope.check_drill_id(&request.id)?;
+        let mut run = self.handler.report_drill_command(request).await?;
+        self.scope.filter_run(&mut run);
+        Ok(run)
+    }
+
     async fn end_drill(&self, request: pb::EndDrillRequest) -> ApiResult<pb::Committed> {
         self.scope.check_drill_id(&request.id)?;
         self.handler.end_drill(request).await

@@ -14,6 +14,7 @@ use super::{
     commands::START_TIMEOUT,
     list::{describe_run, list_stored_runs},
     report::{DrillEnding, FAILED, INCONCLUSIVE, INTERRUPTED, LEASE, SKIPPED, SUCCEEDED, StoredDrill},
+    validate::shorten_reason,
 };
 use crate::{
     error::RegistryApiError,
@@ -195,6 +196,33 @@ pub(crate) async fn end_run(context: &NodeContext, id: &OverrideId, by: &str) ->
         log_interruption(context, &drill, by);
     }
     Ok(revision)
+}
+
+/// Adds the result of the operator's command to the report. A failure ends the drill, unless something else has.
+pub(crate) async fn record_command_result(
+    context: &NodeContext,
+    id: &OverrideId,
+    result: &pb::DrillCommandResult,
+) -> ApiResult<pb::DrillRun> {
+    let text = shorten_reason(&result.text);
+    let (_, drill) = commit_with_retries(context, |state| {
+        let drill =
+            StoredDrill::load(state, id).filter(|it| matches!(it.phase, DrillPhase::InEffect | DrillPhase::Settling));
+        let mut drill = drill.ok_or_else(|| inactive_error(id))?;
+        let ending = DrillEnding::new(FAILED, "command", &text);
+        if result.has_failed && drill.phase == DrillPhase::InEffect {
+            drill.mark_ended(context.now(), Some(ending));
+            return Ok((drill.commands(state).end(), drill));
+        }
+
+        drill.add_event(context.now(), &text);
+        if result.has_failed && drill.run.verdict.is_none() {
+            (drill.run.outcome, drill.run.verdict) = (FAILED.to_owned(), Some(ending.verdict));
+        }
+        Ok((drill.to_command(), drill))
+    })
+    .await?;
+    Ok(drill.to_proto())
 }
 
 pub(super) fn log_interruption(context: &NodeContext, drill: &StoredDrill, by: &str) {

@@ -164,6 +164,17 @@ impl<'a> ReconnectingRegistry<'a> {
         Ok(select_ok(attempts).await?.0)
     }
 
+    pub(super) async fn report_command(&self, text: String, has_failed: bool) -> CliResult {
+        let result = pb::DrillCommandResult {
+            id: self.id.clone(),
+            text,
+            has_failed,
+        };
+        self.call(async |client| rpc!(client.report_drill_command(result)).await)
+            .await
+            .map(drop)
+    }
+
     pub(super) async fn fetch_recent_traffic(&self, window: Duration) -> CliResult<RegionTraffic> {
         // A window of zero would select the default of one minute.
         let query = build_per_callee_query(window.max(Duration::from_millis(1)));

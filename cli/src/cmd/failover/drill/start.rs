@@ -7,6 +7,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     build_outdated_registry_error,
+    command::DrillJudgeCommand,
     dry_run::{self, list_warnings},
     follow::{FollowRole, ReconnectingRegistry, follow_drill},
     leased::{self, LeasedDrill},
@@ -35,16 +36,29 @@ pub(super) async fn start_drill(context: &CommandContext, client: RegistryAdminC
         dry_run: false,
     };
     let not_started = |error: CliError| error.context("the drill did not start");
+    let command = stop
+        .run_until_triggered(DrillJudgeCommand::start(&options.command))
+        .await;
+    let command = command
+        .unwrap_or_else(|| Err(CliError::failed("interrupted")))
+        .map_err(not_started)?;
+
     let (run, registry) = match try_start_run(&client, request).await.map_err(not_started)? {
         Some(run) if options.detach => return print_detached(context, &run),
         Some(run) => {
             print_start(&run, "Ctrl-C ends it");
             let registry = ReconnectingRegistry::new(context, client, &run.id);
-            let run = Box::pin(follow_drill(&registry, run, FollowRole::Owner, &stop)).await?;
+            let following = Box::pin(follow_drill(&registry, run, FollowRole::Owner, &stop));
+            let run = match command {
+                Some(command) => {
+                    Box::pin(command.judge(&registry, Duration::from_secs(spec.for_seconds), following)).await?
+                }
+                None => following.await?,
+            };
             (run, registry)
         }
         None => {
-            let request = leased::build_request(&spec).filter(|_| !options.detach);
+            let request = leased::build_request(&spec).filter(|_| !options.detach && command.is_none());
             let request = request.ok_or_else(|| build_outdated_registry_error("run this drill"))?;
             let started = Box::pin(LeasedDrill::start(context, client, request, spec)).await;
             let (drill, run) = started.map_err(not_started)?;

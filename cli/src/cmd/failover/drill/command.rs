@@ -1,0 +1,131 @@
+//! Runs the operator's own test or load beside a drill, and lets its exit status judge the drill.
+
+use std::{io, process::Stdio, time::Duration};
+
+use mesh::{runtime::clock, traffic::verdict::FAILED};
+use proto::admin::v1 as pb;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::{
+    process::{Child, Command},
+    time::{Instant, sleep_until, timeout},
+};
+
+use super::{
+    build_verdict,
+    follow::{DrillSource, ReconnectingRegistry},
+    set_verdict,
+};
+use crate::failure::{CliError, CliResult};
+
+/// Shows that the command works without the drill, and gives the registry a baseline of its traffic.
+const BASELINE_TIME: Duration = Duration::from_secs(5);
+/// Keeps a quick command from becoming a load test.
+const START_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A command that is repeated as long as it succeeds. Dropping this stops it.
+pub(super) struct DrillJudgeCommand<'a> {
+    /// Only this is reported, because the arguments may hold secrets.
+    program: &'a str,
+    arguments: &'a [String],
+    running: Option<Child>,
+    next_start: Instant,
+    passes: u64,
+}
+
+impl<'a> DrillJudgeCommand<'a> {
+    /// Runs the baseline. Returns `None` if there is no command.
+    pub(super) async fn start(line: &'a [String]) -> CliResult<Option<Self>> {
+        let [program, arguments @ ..] = line else {
+            return Ok(None);
+        };
+        let mut command = Self {
+            program,
+            arguments,
+            running: None,
+            next_start: clock::now(),
+            passes: 0,
+        };
+        if let Ok(failure) = timeout(BASELINE_TIME, command.repeat_until_failure()).await {
+            return Err(CliError::failed(failure).with_hint("the command must pass without a drill"));
+        }
+        command.passes = 0;
+        Ok(Some(command))
+    }
+
+    /// Runs for the drill's `length`, unless `following` returns its report sooner.
+    pub(super) async fn judge(
+        mut self,
+        registry: &ReconnectingRegistry<'_>,
+        length: Duration,
+        following: impl Future<Output = CliResult<pb::DrillRun>>,
+    ) -> CliResult<pb::DrillRun> {
+        let mut failure = None;
+        let judging = async {
+            failure = timeout(length, self.repeat_until_failure()).await.ok();
+            let text = failure.clone().unwrap_or_else(|| match self.passes {
+                0 => format!("{} ran throughout, so it gave no exit status", self.program),
+                passes => format!("{} passed {passes} of {passes} runs", self.program),
+            });
+            drop(self);
+            if registry.report_command(text, failure.is_some()).await.is_err() && failure.is_some() {
+                // An older registry stores the drill as interrupted.
+                let _ = registry.end().await;
+            }
+            std::future::pending().await
+        };
+        let mut run = tokio::select! {
+            run = following => run?,
+            never = Box::pin(judging) => never,
+        };
+
+        if let Some(text) = failure.filter(|_| run.outcome != FAILED) {
+            set_verdict(&mut run, FAILED, build_verdict("command", text));
+        }
+        Ok(run)
+    }
+
+    /// Cancel-safe: the next call waits for the same process.
+    async fn repeat_until_failure(&mut self) -> String {
+        loop {
+            match self.run_once().await {
+                Ok(status) if status.success() => self.passes += 1,
+                Ok(status) => return format!("{} failed ({status})", self.program),
+                Err(error) => return format!("cannot run {}: {error}", self.program),
+            }
+        }
+    }
+
+    async fn run_once(&mut self) -> io::Result<std::process::ExitStatus> {
+        let child = match &mut self.running {
+            Some(child) => child,
+            idle => {
+                sleep_until(self.next_start).await;
+                self.next_start = clock::now() + START_INTERVAL;
+                let mut command = Command::new(self.program);
+                // Standard output is for the report. In its own group, Ctrl-C does not make the command fail.
+                command
+                    .args(self.arguments)
+                    .stdin(Stdio::null())
+                    .stdout(io::stderr())
+                    .process_group(0);
+                idle.insert(command.spawn()?)
+            }
+        };
+        let status = child.wait().await;
+        self.running = None;
+        status
+    }
+}
+
+impl Drop for DrillJudgeCommand<'_> {
+    fn drop(&mut self) {
+        if let Some(group) = self
+            .running
+            .as_ref()
+            .and_then(|it| Pid::from_raw(it.id()?.try_into().ok()?))
+        {
+            // Fails only if it has exited.
+            let _ = kill_process_group(group, Signal::TERM);
+        }
+    }
+}
