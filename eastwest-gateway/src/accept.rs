@@ -100,6 +100,12 @@ async fn open_connection(gateway: &GatewayState, stream: &mut TcpStream) -> Resu
         AdmissionDecision::Probe => return Ok(TunnelOrProbe::Probe(bytes)),
         AdmissionDecision::Tunnel(sni) => sni,
     };
+    if view
+        .gateways()
+        .any(|it| it.id == config.id && view.is_gateway_out(it, clock::wall()))
+    {
+        return Err(refused(RefusalReason::Drill));
+    }
     let permit = gateway.loads.try_acquire(&sni.service, &view);
     let mut permit = permit.map_err(|_| refused(RefusalReason::ServiceFull))?;
     let report = TunnelLogEntry::begin(&sni, &hello, bytes.len(), &view);

@@ -54,6 +54,8 @@ refusal_reasons! {
     HandshakesFull = "handshake-limit",
     /// A health probe failed, for example because either side lacks a trusted certificate.
     Probe = "probe-failed",
+    /// A drill has taken this gateway out of use, but a load balancer still leads to it.
+    Drill = "drill",
 }
 
 /// A TLS alert's description (RFC 8446, section 6).
@@ -83,6 +85,8 @@ impl RefusalReason {
                 Some(TlsAlert::UnrecognizedName)
             }
             Self::NoneReady | Self::DialFailed | Self::ServiceFull => Some(TlsAlert::InternalError),
+            // Like a dead gateway, so that the client tries again.
+            Self::Drill => None,
             // Send no alert: a reset is cheapest in these cases, and for health probes the TLS stack has already sent
             // its own.
             Self::HelloTimedOut | Self::ClientDisconnected | Self::SourceFull | Self::HandshakesFull | Self::Probe => {

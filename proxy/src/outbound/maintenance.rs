@@ -136,16 +136,19 @@ pub(crate) fn apply_latest_view(egress: &EgressState) {
     shared.tenant_limiter.update(&view, namespace, metrics, now);
 }
 
-/// Retires the connections through gateways that have begun to drain and have a replacement. A gateway sees only
-/// ciphertext, so it cannot ask for that, and would cut their requests at its deadline.
+/// Retires the connections through gateways that a drill has taken out, or that have begun to drain and have a
+/// replacement. A gateway sees only ciphertext, so it cannot ask for that, and would cut their requests at its deadline.
 fn leave_draining_gateways(shared: &OutboundState, previous: &View, view: &View) {
     let should_leave = |view: &View, gateway: &Gateway| {
         let all = || view.gateways_into(&gateway.cluster);
         all().any(|it| it.id == gateway.id && it.state == EndpointState::Draining)
             && all().any(|it| it.state == EndpointState::Ready)
+            || view.is_gateway_out(gateway, mesh::runtime::clock::wall())
     };
-    let draining = view.gateways().filter(|it| it.state == EndpointState::Draining);
-    for gateway in draining.filter(|it| should_leave(view, it) && !should_leave(previous, it)) {
+    for gateway in view
+        .gateways()
+        .filter(|it| should_leave(view, it) && !should_leave(previous, it))
+    {
         for connection in shared.pool.connections.list() {
             // By address: behind a load balancer, any of the gateways may have taken the connection.
             if connection

@@ -75,7 +75,13 @@ fn apply_to_connections(shared: &OutboundState, view: &View, now: Timestamp) -> 
         let path = &connection.path;
         let key = path.port.map(|port| (path.endpoint.service.clone(), port));
         let has_other_endpoint = key.is_some_and(|key| replaceable.get(&key) == Some(&true));
-        let action = decide_action(view, path, has_other_endpoint, now);
+        let action = match decide_action(view, path, has_other_endpoint, now) {
+            // It was retired when the drill began. Later ones cannot have passed that gateway.
+            ConnectionAction::Keep if !status.is_open() && has_drained_address(view, path, now) => {
+                ConnectionAction::Drain
+            }
+            action => action,
+        };
         let since = {
             let mut since = connection.draining_since.lock();
             *since = (action == ConnectionAction::Drain).then(|| since.unwrap_or(elapsed));
@@ -115,6 +121,14 @@ fn find_replaceable_ports(shared: &OutboundState) -> HashMap<(ServiceName, u16),
         *ports.entry(key).or_insert(true) &= route.can_take_drained_clients;
     }
     ports
+}
+
+/// Whether a load balancer may have sent the connection to a gateway that is drained.
+fn has_drained_address(view: &View, path: &ConnectionPath, now: Timestamp) -> bool {
+    path.gateway.as_ref().is_some_and(|dialed| {
+        let mut gateways = view.gateways_into(&dialed.cluster);
+        gateways.any(|it| it.address == dialed.address && view.is_gateway_drained(it, now))
+    })
 }
 
 fn decide_action(view: &View, path: &ConnectionPath, has_other_endpoint: bool, now: Timestamp) -> ConnectionAction {

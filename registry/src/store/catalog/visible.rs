@@ -114,8 +114,8 @@ impl CatalogState {
             ResourceKey::Override(_)
             | ResourceKey::Tenant(_)
             | ResourceKey::ForeignDomain(_)
-            | ResourceKey::Revocation(_)
-            | ResourceKey::Object(_) => false,
+            | ResourceKey::Revocation(_) => false,
+            ResourceKey::Object(id) => id.kind() == drill_effect::KIND && self.is_own_region(id.region()),
         };
         if is_wanted { self.resource(key) } else { None }
     }

@@ -91,7 +91,9 @@ impl WatchScope {
         match self {
             Self::Everything | Self::Services(_) | Self::Names(_) => self.may_include_key(key),
             Self::ExportedByCluster(_) => {
-                *before != ExportAudience::Nobody || matches!(key, ResourceKey::Bundle(_) | ResourceKey::Region(_))
+                *before != ExportAudience::Nobody
+                    || matches!(key, ResourceKey::Bundle(_) | ResourceKey::Region(_))
+                    || matches!(key, ResourceKey::Object(id) if id.kind() == mesh::rules::drill_effect::KIND)
             }
             Self::ExportedTo(peer) => before.includes(peer),
         }
