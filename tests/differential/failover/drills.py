@@ -1,0 +1,82 @@
+"""A drill claims only what its clients got, and ends when it harms them."""
+
+import re
+
+from differential.checks import eventually, expect
+from differential.failover.site import Site, list_failed, load, wait_for_more
+from differential.mesh import Process, allocate_port, fetch_page
+
+EVACUATE = "evacuate --region eu --force"
+
+
+def check_proof(site: Site) -> None:
+    site.start()
+    with load(site.client.outbound):
+        expect(
+            "a sound standby", (site.drill(f"{EVACUATE} --for 4s")["outcome"], site.is_proven()), ("SUCCEEDED", True)
+        )
+
+        site.standby.status = 404
+        report = site.drill(f"{EVACUATE} --for 30s")
+        expect("a standby with only 404", (report["outcome"], site.is_proven()), ("FAILED", False))
+        assert report["run"]["ended_at_ms"] < report["run"]["ends_at_ms"], "the drill ran to its end"
+
+
+def check_idle_service(site: Site) -> None:
+    site.start()
+    site.add_replica("eu", "idle", "idle")
+    with load(site.client.outbound):
+        report = site.drill(f"{EVACUATE} --for 4s")
+    expect("outcome and proof", (report["outcome"], site.is_proven()), ("SUCCEEDED", False))
+    assert "not tested: idle.shop" in report["run"]["verdict"]["text"], report["run"]["verdict"]
+
+
+def check_fault_without_standby(site: Site) -> None:
+    site.start()
+    site.cli("us", "unexport", "pay.shop")
+    with load(site.client.outbound):
+        report = site.drill("fault pay.shop --errors 100 --min-success 99 --for 40s")
+    expect("outcome and cause", (report["outcome"], report["cause"]["kind"]), ("FAILED", "breach"))
+
+
+def check_command(site: Site) -> None:
+    """The command is the only load. The standby responds with 200, but not with what the last command expects."""
+    site.start()
+    curl = f"curl --fail --silent --noproxy '' --proxy 127.0.0.1:{site.client.outbound} http://pay.shop/[1-3]"
+    refused = site.try_cli("eu", "drill", *EVACUATE.split(), "--", "false")
+    assert refused.returncode == 1 and "did not start: false failed" in refused.stderr, refused
+
+    report = site.drill(f"{EVACUATE} --for 5s", "sh", "-c", curl)
+    expect("outcome", report["outcome"], "SUCCEEDED")
+    assert "sh passed" in str(report["run"]["timeline"]), report["run"]["timeline"]
+
+    site.drill(f"{EVACUATE} --for 60s", "sh", "-c", f"{curl} | grep eu")
+    stored = site.drill("report")
+    expect("the stored report", (stored["outcome"], stored["cause"]["kind"]), ("FAILED", "command"))
+    expect("the region is proven", site.is_proven(), False)
+
+
+def check_shared_gateway_address(site: Site) -> None:
+    shared, *own = (f"127.0.0.1:{allocate_port()}" for _ in range(3))
+    config = site.directory / "balancer.cfg"
+    config.write_text(f"listen gateways\nbind {shared}\nserver a {own[0]}\nserver b {own[1]}\n")
+    balancer = Process(config.with_suffix(".log"), "haproxy", "-db", "-f", config)
+    first, second = (f'listen = "{it}"\nadvertise = "{shared}"' for it in own)
+    site.start(at_home=0, gateway_toml=first)
+    site.start_gateway("us", "second", second)
+
+    def count_tunnels() -> float:
+        page = fetch_page(site.regions["us"].gateway.metrics, "/metrics")[1]
+        return sum(map(float, re.findall(r"^isthmus_gateway_tunnels\{.*\} (.*)", page, re.MULTILINE)))
+
+    with load(site.client.outbound) as responses:
+        site.cli("us", "drill", "gateway", "us-gateway", "--detach", "--for", "10m")
+        wait_for_more(responses, 40)
+    expect("failed requests", list_failed(responses), [])
+
+    # The load balancer takes turns, so one of two new clients reaches the gateway.
+    for name in ("one", "other"):
+        with load(site.start_proxy("eu", name, "shop").outbound, per_second=5) as responses:
+            eventually("tunnels through the gateway", count_tunnels, 0)
+        expect("failed requests", list_failed(responses), [])
+    balancer.stop()

@@ -1,0 +1,54 @@
+"""Failover must not make things worse for the client."""
+
+import signal
+import time
+
+from differential.checks import call, eventually, expect
+from differential.edge.objects import build_object
+from differential.failover.site import Site, list_failed, load, wait_for_more
+
+
+def check_refusing_standby(site: Site, by_policy: bool) -> None:
+    site.start()
+    if by_policy:
+        site.apply("us", [build_object("security.istio.io/v1", "AuthorizationPolicy", "pay", {})])
+    else:
+        site.standby.status = 404
+    with load(site.client.outbound) as responses:
+        site.home[0].delay = 0.4
+        failed = list_failed(wait_for_more(responses, 300))
+    assert len(failed) <= 12, f"{len(failed)} of 300 requests failed, such as {failed[0]}"
+
+
+def check_crashing_request(site: Site, at_home: int) -> None:
+    site.start(at_home)
+    expect("status", call(site.client, "http://pay.shop/crash")[0], 502)
+    crashed = [it.region for it in (*site.home, site.standby) if it.has_crashed]
+    expect("crashed replicas", crashed, ["eu"] * min(at_home, 2))
+
+
+def check_starved_sidecar(site: Site) -> None:
+    site.start(at_home=0)
+    site.standby.requests = 0
+    with load(site.client.outbound, per_second=10) as responses:
+        for gap in (2, 3, 2, 2, 3):
+            site.standby.proxy.process.send_signal(signal.SIGSTOP)
+            time.sleep(gap)
+            site.standby.proxy.process.send_signal(signal.SIGCONT)
+            time.sleep(0.3)
+    failed = list_failed(responses)
+    assert not failed, f"{len(failed)} of {len(responses)} requests failed, such as {failed[0]}"
+    expect("executions", site.standby.requests, len(responses))
+
+
+def check_evidence_switched_off(site: Site) -> None:
+    site.start(at_home=2)
+    with load(site.client.outbound) as responses:
+        for replica in site.home:
+            replica.status = 500
+        eventually("the last responses", lambda: set(responses[-40:]), {(200, "us")})
+
+        evidence = dict.fromkeys(("errors", "latency", "capacity"), False)
+        site.apply("eu", [build_object("isthmus.dev/v1", "FailoverPolicy", "pay", {"evidence": evidence})])
+        wait_for_more(responses, 60)
+        expect("responses", set(wait_for_more(responses, 60)), {(500, "eu")})

@@ -1,0 +1,33 @@
+"""Tests failover and drills against standbys that refuse, requests that crash and proxies that are starved."""
+
+import argparse
+from functools import partial
+
+from differential.checks import Groups, add_check_arguments, run_checks
+from differential.failover import drills, routing
+from differential.failover.site import Site
+from differential.mesh import require_tools
+
+GROUPS: Groups[Site] = {
+    "default": {
+        "command": drills.check_command,
+        "proof": drills.check_proof,
+        "standby-404": partial(routing.check_refusing_standby, by_policy=False),
+        "standby-denies": partial(routing.check_refusing_standby, by_policy=True),
+        "starved": routing.check_starved_sidecar,
+        "evidence-off": routing.check_evidence_switched_off,
+        "shared-address": drills.check_shared_gateway_address,
+        "crash-one": partial(routing.check_crashing_request, at_home=1),
+        "crash-three": partial(routing.check_crashing_request, at_home=3),
+    },
+    "more": {"idle-service": drills.check_idle_service, "fault": drills.check_fault_without_standby},
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_check_arguments(parser, GROUPS)
+
+
+def run(args: argparse.Namespace) -> int:
+    require_tools("curl", "haproxy")
+    return run_checks(args, GROUPS, Site)
