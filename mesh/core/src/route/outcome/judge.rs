@@ -320,8 +320,17 @@ impl Judge<'_> {
                 && !(silences.waits[&key.0].has_overtaken || silences.is_usual(key.0, *silence))
                 && stalls.get(sample.kind).is_none()
             {
+                // An endpoint that is only slow gets the time that it last needed.
+                let is_success = |it: &&Sample| it.kind == sample.kind && it.outcome == AttemptOutcome::Succeeded;
+                let needed = window
+                    .samples
+                    .iter()
+                    .rfind(is_success)
+                    .map_or(Duration::ZERO, |it| it.wait.min(STALL_TIME_MIN));
                 // Rounded, so that the timeouts do not change at every update.
-                let timeout = (self.late_after(usual) * 2).as_millis().next_multiple_of(100);
+                let timeout = (self.late_after(usual).max(needed) * 2)
+                    .as_millis()
+                    .next_multiple_of(100);
                 stalls.0.push((sample.kind, Duration::from_millis(timeout as u64)));
             }
         }

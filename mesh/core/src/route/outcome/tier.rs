@@ -39,6 +39,9 @@ pub(super) const REPORT_TIME: Duration = Duration::from_secs(15);
 const RELAPSE_TIME: Duration = Duration::from_secs(60);
 const HOLD_MAX: Duration = Duration::from_secs(300);
 const RAMP_MIN: Duration = Duration::from_secs(1);
+/// A tier that is slow and loses nothing may have cold caches. It gets this share for so long, ever more rarely.
+const WARM_UP_SHARE: f64 = 0.4;
+const WARM_UP_TIME: Duration = Duration::from_secs(30);
 
 /// The time of an update, and how long ago the previous one was.
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +103,7 @@ struct Diversion {
     confirmed: MonotonicTime,
     relapses: u32,
     held_until: MonotonicTime,
+    lossless_since: MonotonicTime,
 }
 
 /// What a client has observed of a tier, and concluded from it.
@@ -135,6 +139,11 @@ impl TierState {
     /// a partial failure, which takes many more probes to disprove.
     pub(super) fn set_history(&mut self, history: OutcomeHistory, now: MonotonicTime) {
         self.history = history;
+        if let Some(diversion) = &mut self.diversion
+            && self.history.within(REPORT_DELAY).lost() >= 1.0
+        {
+            diversion.lossless_since = now;
+        }
         if let Some(since) = self.overloaded_at {
             let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
             earlier.for_each(|counts| counts.rejected = 0.0);
@@ -249,11 +258,25 @@ impl TierState {
         self.diversion = Some(Diversion {
             began: earlier.map_or(since, |earlier| earlier.began),
             confirmed: now,
+            lossless_since: now,
             relapses,
             held_until: now + hold.min(HOLD_MAX.max(pace.hold)),
         });
         (self.steering.keep, self.steering.diverted) = (0.0, Some(self.cause()));
         self.steering.diverted
+    }
+
+    /// Positive in the periods 1, 4, 16 and so on since the last loss.
+    fn warm_up_share(&self, now: MonotonicTime) -> f64 {
+        let since = self
+            .diversion
+            .map(|it| it.lossless_since)
+            .filter(|since| self.responded_at > *since);
+        let period = since.map_or(0, |since| {
+            now.saturating_sub(since).div_duration_f64(WARM_UP_TIME) as u64
+        });
+        let is_due = period.is_power_of_two() && period.ilog2().is_multiple_of(2);
+        if is_due { WARM_UP_SHARE } else { 0.0 }
     }
 
     /// Gives a diverted tier the share of requests for which it is the best place. The share rises gradually, unless
@@ -278,7 +301,11 @@ impl TierState {
         };
         // A few probes can be lucky, so the first part of the ramp has to confirm them.
         let has_recovered = worse < RESTORE_PROBABILITY && reachable >= RESTORE_SHARE;
-        self.steering.keep = reachable.min(if has_recovered { 1.0 } else { 1.0 - worse });
+        self.steering.keep = reachable.min(if has_recovered {
+            1.0
+        } else {
+            (1.0 - worse).max(self.warm_up_share(now))
+        });
         has_recovered && self.steering.diverted.take().is_some()
     }
 }

@@ -24,6 +24,9 @@ const CHANGES_PER_REQUEST: f64 = 3e-5;
 const CHANGES_PER_SECOND_MIN: f64 = 2e-4;
 /// Most failures are short. This, divided by the cube of a diversion's age in seconds, is added.
 const EARLY_RECOVERY: f64 = 0.7;
+/// The pause between a quiet client's probes, as a part of the diversion's age, and its minimum in seconds.
+const PROBE_PAUSE: f64 = 0.5;
+const PROBE_PAUSE_MIN: f64 = 5.0;
 /// The more the tiers in use lose, the more a better one is worth. This, times the square of their loss rate, is added.
 const SEARCH_FOR_BETTER: f64 = 0.05;
 /// For this long after its ejection, an endpoint is likely to have the same problem again.
@@ -127,7 +130,7 @@ impl OutcomeController {
                 let diverted = state
                     .diversion_age(now.saturating_sub(age))
                     .filter(|_| at <= first_sound);
-                let early = diverted.map_or(0.0, |age| EARLY_RECOVERY / age.as_secs_f64().max(1.5).powi(3));
+                let early = diverted.map_or(0.0, |age| expect_recovery(age.as_secs_f64(), rate));
                 (rate * CHANGES_PER_REQUEST).max(CHANGES_PER_SECOND_MIN) + search + early
             };
             TierEstimate::new(&state.history, change_rate, cause)
@@ -180,6 +183,13 @@ impl OutcomeController {
         });
         Some((tier, cause))
     }
+}
+
+/// The further changes per second to assume `age` seconds into a diversion. With `c` of them, probes are about
+/// `sqrt(2 / (c * rate))` seconds apart.
+fn expect_recovery(age: f64, rate: f64) -> f64 {
+    let pause = (age * PROBE_PAUSE).max(PROBE_PAUSE_MIN);
+    EARLY_RECOVERY / age.max(1.5).powi(3) + 2.0 / (rate.max(1.0) * pause.powi(2))
 }
 
 /// Whether an endpoint has served several requests in the last seconds, and has lost none.
