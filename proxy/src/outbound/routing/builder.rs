@@ -195,6 +195,7 @@ impl RouteBuilder {
         let is_time_dependent = recovering || is_ignored || has_drill || plan_is_time_dependent(&plan);
         let steering = cache.steering.entry(target.clone()).or_default();
         steering.set_plan(&plan, view, is_hashed);
+        steering.controller.has_injected_fault = cache.faulted.contains(&target.service);
         let keeps_retries_in_region = steering.controller.has_errors_everywhere();
         let degraded_endpoints = steering.degraded_endpoints(&plan);
         if is_hashed {

@@ -96,6 +96,9 @@ pub struct OutcomeController {
     evidence: EvidenceKinds,
     /// With consistent hashing, the zones of the client's region form one tier.
     is_hashed: bool,
+    /// A drill is injecting a fault into the service.
+    #[doc(hidden)]
+    pub has_injected_fault: bool,
     incident: Option<Incident>,
     /// The share of requests that goes straight to a diverted tier, because the better ones are full.
     overflow: f64,

@@ -28,9 +28,9 @@ pub(super) struct OutcomeCounts {
     pub(super) stalled: f32,
     pub(super) prompt: f32,
     pub(super) late: f32,
-    /// The successes that were client errors. Not pooled, because each client has its own.
+    /// The successes that were client errors. Only those that come to count as failed are pooled.
     pub(super) client_errors: f32,
-    /// The attempts that the server's proxy denied. They count nowhere else, and are not pooled either.
+    /// The attempts that the server's proxy denied. They are neither successes nor losses by themselves.
     pub(super) denied: f32,
 }
 

@@ -139,10 +139,8 @@ impl TierState {
     /// a partial failure, which takes many more probes to disprove.
     pub(super) fn set_history(&mut self, history: OutcomeHistory, now: MonotonicTime) {
         self.history = history;
-        if let Some(diversion) = &mut self.diversion
-            && self.history.within(REPORT_DELAY).lost() >= 1.0
-        {
-            diversion.lossless_since = now;
+        if self.history.within(REPORT_DELAY).lost() >= 1.0 {
+            self.postpone_warm_up(now);
         }
         if let Some(since) = self.overloaded_at {
             let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
@@ -266,12 +264,16 @@ impl TierState {
         self.steering.diverted
     }
 
+    pub(super) fn postpone_warm_up(&mut self, now: MonotonicTime) {
+        self.diversion.iter_mut().for_each(|it| it.lossless_since = now);
+    }
+
     /// Positive in the periods 1, 4, 16 and so on since the last loss.
     fn warm_up_share(&self, now: MonotonicTime) -> f64 {
         let since = self
             .diversion
             .map(|it| it.lossless_since)
-            .filter(|since| self.responded_at > *since);
+            .filter(|since| self.responded_at > *since && self.failing_since.is_none());
         let period = since.map_or(0, |since| {
             now.saturating_sub(since).div_duration_f64(WARM_UP_TIME) as u64
         });

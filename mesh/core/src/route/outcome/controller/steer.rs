@@ -39,6 +39,10 @@ impl OutcomeController {
                 trials[other] += self.tiers[at].0.share * STAND_IN_SHARE;
             }
             let state = &mut self.tiers[at].1;
+            // A warm-up would send each session back and forth, and no traffic cures an injected delay.
+            if self.is_hashed || self.has_injected_fault {
+                state.postpone_warm_up(now);
+            }
             let has_problem = state.problem_since(now).is_some();
             if !has_problem && state.steering.keep >= 1.0 {
                 state.has_no_alternative = false;
