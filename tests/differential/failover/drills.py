@@ -55,6 +55,9 @@ def check_command(site: Site) -> None:
     expect("the stored report", (stored["outcome"], stored["cause"]["kind"]), ("FAILED", "command"))
     expect("the region is proven", site.is_proven(), False)
 
+    report = site.drill(f"{EVACUATE} --for 60s", "sh", "-c", f"{curl} | grep eu || sleep 600")
+    assert "sh did not finish" in report["run"]["verdict"]["text"], report["run"]["verdict"]
+
 
 def check_shared_gateway_address(site: Site) -> None:
     shared, *own = (f"127.0.0.1:{allocate_port()}" for _ in range(3))

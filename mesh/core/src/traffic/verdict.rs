@@ -181,8 +181,13 @@ pub fn find_harm(
         .into_iter()
         .filter(|(_, window)| !is_fault || *window == GuardWindow::Recent);
     let of_others = windows.flat_map(|(stats, window)| default.find_breaches(baseline, stats, window));
-    let mut by_default = default.find_target_breach(latest).into_iter().chain(of_others);
-    let of_target = guards.iter().find_map(|guard| guard.find_target_breach(latest));
+    let check_target = |guard: &DrillGuard| {
+        guard
+            .find_target_breach(latest)
+            .filter(|_| latest.fault.is_clearly_missing(guard))
+    };
+    let mut by_default = check_target(&default).into_iter().chain(of_others);
+    let of_target = guards.iter().find_map(check_target);
     of_target.or_else(|| by_default.find(|breach| has_default_guard(guards, &breach.service)))
 }
 

@@ -139,7 +139,14 @@ impl StoredDrill {
         match self.run.outcome.as_str() {
             _ if drill_target(&self.spec) != region_target(&self.run.origin) => false,
             SUCCEEDED => is_full && is_complete,
-            FAILED => self.may_withdraw_proof,
+            FAILED => {
+                self.may_withdraw_proof
+                    && self
+                        .run
+                        .verdict
+                        .as_ref()
+                        .is_some_and(|it| it.cause != "no-measurements")
+            }
             _ => false,
         }
     }

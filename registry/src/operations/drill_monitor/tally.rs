@@ -312,9 +312,20 @@ impl DrillTally {
     /// The evacuated services of which no request is known to have moved and been served.
     pub(super) fn list_untested(&self, run: &pb::DrillRun) -> Vec<&str> {
         let pinned = BTreeSet::from_iter(list_pinned(run.prediction.as_ref()));
+        // Traffic can leave a cluster or zone without leaving the region.
+        let left = evacuation_scope(run).filter(|it| it.cluster.is_empty() && it.zone.is_empty());
+        let elsewhere = self
+            .totals
+            .iter()
+            .filter(|(it, _)| left.is_none_or(|left| *it.region != *left.region));
+        let served = BTreeSet::from_iter(
+            elsewhere
+                .filter(|(_, it)| it.served() > 0)
+                .map(|(it, _)| it.service.to_string()),
+        );
         let is_tested = |service: &str| {
             let mut movements = self.evacuation.iter().filter_map(|step| step.services.get(service));
-            movements.any(|it| it.affected > it.stayed) && self.whole.all.get(service).is_some_and(|it| it.served() > 0)
+            movements.any(|it| it.affected > it.stayed) && served.contains(service)
         };
         let evacuated = self.scoped.iter().map(String::as_str);
         evacuated

@@ -15,12 +15,17 @@ use super::{
     follow::{DrillSource, ReconnectingRegistry},
     set_verdict,
 };
-use crate::failure::{CliError, CliResult};
+use crate::{
+    failure::{CliError, CliResult},
+    render::print_stderr,
+};
 
 /// Shows that the command works without the drill, and gives the registry a baseline of its traffic.
 const BASELINE_TIME: Duration = Duration::from_secs(5);
 /// Keeps a quick command from becoming a load test.
 const START_INTERVAL: Duration = Duration::from_millis(100);
+/// A run hangs if it takes this many times as long as the longest that passed, and longer than the baseline.
+const HANG_FACTOR: u32 = 10;
 
 /// A command that is repeated as long as it succeeds. Dropping this stops it.
 pub(super) struct DrillJudgeCommand<'a> {
@@ -28,7 +33,8 @@ pub(super) struct DrillJudgeCommand<'a> {
     program: &'a str,
     arguments: &'a [String],
     running: Option<Child>,
-    next_start: Instant,
+    started: Instant,
+    longest_pass: Option<Duration>,
     passes: u64,
 }
 
@@ -42,7 +48,8 @@ impl<'a> DrillJudgeCommand<'a> {
             program,
             arguments,
             running: None,
-            next_start: clock::now(),
+            started: clock::now(),
+            longest_pass: None,
             passes: 0,
         };
         if let Ok(failure) = timeout(BASELINE_TIME, command.repeat_until_failure()).await {
@@ -79,6 +86,10 @@ impl<'a> DrillJudgeCommand<'a> {
         };
 
         if let Some(text) = failure.filter(|_| run.outcome != FAILED) {
+            print_stderr(&format!(
+                "! the registry did not record that the command failed; its report says {}",
+                run.outcome
+            ));
             set_verdict(&mut run, FAILED, build_verdict("command", text));
         }
         Ok(run)
@@ -87,11 +98,16 @@ impl<'a> DrillJudgeCommand<'a> {
     /// Cancel-safe: the next call waits for the same process.
     async fn repeat_until_failure(&mut self) -> String {
         loop {
-            match self.run_once().await {
-                Ok(status) if status.success() => self.passes += 1,
-                Ok(status) => return format!("{} failed ({status})", self.program),
-                Err(error) => return format!("cannot run {}: {error}", self.program),
+            let limit = self
+                .longest_pass
+                .map_or(Duration::MAX, |it| BASELINE_TIME.max(it * HANG_FACTOR));
+            match timeout(limit, self.run_once()).await {
+                Ok(Ok(status)) if status.success() => self.passes += 1,
+                Ok(Ok(status)) => return format!("{} failed ({status})", self.program),
+                Ok(Err(error)) => return format!("cannot run {}: {error}", self.program),
+                Err(_) => return format!("{} did not finish within {} s", self.program, limit.as_secs()),
             }
+            self.longest_pass = self.longest_pass.max(Some(self.started.elapsed()));
         }
     }
 
@@ -99,8 +115,8 @@ impl<'a> DrillJudgeCommand<'a> {
         let child = match &mut self.running {
             Some(child) => child,
             idle => {
-                sleep_until(self.next_start).await;
-                self.next_start = clock::now() + START_INTERVAL;
+                sleep_until(self.started + START_INTERVAL).await;
+                self.started = clock::now();
                 let mut command = Command::new(self.program);
                 // Standard output is for the report. In its own group, Ctrl-C does not make the command fail.
                 command

@@ -124,6 +124,13 @@ impl FaultTargetStats {
         count(&self.latest).max(count(&self.second_half))
     }
 
+    /// Whether the last seconds miss a guard by more than chance explains.
+    pub(in crate::traffic) fn is_clearly_missing(&self, guard: &DrillGuard) -> bool {
+        let (limit, allowed) = (guard.promise.limit, 1.0 - guard.promise.part);
+        let latest = self.without_probes(&self.latest, limit);
+        super::is_clear_violation(latest.slo_misses(limit), latest.slo_total(limit), allowed)
+    }
+
     /// The last seconds decide. If their requests are too few for that, the second half of the drill counts too. The
     /// baseline is no excuse.
     pub(in crate::traffic) fn check(&self, guard: &DrillGuard, service: &str) -> TargetResult {

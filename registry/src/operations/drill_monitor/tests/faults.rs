@@ -92,3 +92,11 @@ fn fault_ends_once_its_clients_have_had_time_to_leave_and_still_fail() {
         );
     }
 }
+
+#[test]
+fn two_unlucky_seconds_do_not_end_a_fault() {
+    let mut drill = start_fault(60);
+    for failed in [[1; 20].as_slice(), &[3, 3, 1]].concat() {
+        assert_eq!(drill.poll_own(vec![build_traffic("us", 250, failed)]), None);
+    }
+}

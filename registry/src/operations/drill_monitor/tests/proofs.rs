@@ -72,3 +72,10 @@ fn failing_standby_ends_the_drill_unless_the_operator_allows_it() {
         );
     }
 }
+
+#[test]
+fn success_in_the_evacuated_region_tests_nothing() {
+    let mut drill = start_without_flags();
+    drill.poll_own(vec![build_traffic("eu", 1, 0), build_with_client_errors("us", 100)]);
+    assert_eq!(drill.monitor.tally.list_untested(&drill.run), [PAY]);
+}
