@@ -121,9 +121,11 @@ impl UpstreamEndpoint {
     /// Whether the endpoint is ejected, or all its gateways are.
     pub(crate) fn is_ejected(&self) -> bool {
         let is_ignored = || self.outliers.as_ref().is_some_and(|outliers| outliers.is_panic_mode);
-        let gateways_are_out =
-            || !self.gateways.is_empty() && self.gateways.iter().all(|gateway| gateway.stats.is_ejected());
-        self.stats.is_ejected() && !is_ignored() || gateways_are_out()
+        self.stats.is_ejected() && !is_ignored() || self.are_gateways_ejected()
+    }
+
+    fn are_gateways_ejected(&self) -> bool {
+        !self.gateways.is_empty() && self.gateways.iter().all(|gateway| gateway.stats.is_ejected())
     }
 }
 
@@ -259,10 +261,11 @@ impl UpstreamDialer {
     }
 
     /// A proxy whose machine has accepted the connection may only be starved. Where the request has no better endpoint,
-    /// waiting for it beats an error.
+    /// waiting for it beats an error, unless the path to it is known to be down.
     fn handshake_timeout(&self, upstream: &UpstreamEndpoint) -> Duration {
         let is_last_resort = !upstream.has_others || upstream.stats.is_ejected();
-        let factor = if is_last_resort { LAST_RESORT_PATIENCE } else { 1 };
+        let is_worth_waiting = is_last_resort && !upstream.are_gateways_ejected();
+        let factor = if is_worth_waiting { LAST_RESORT_PATIENCE } else { 1 };
         upstream.connect_timeout.unwrap_or(self.timeout * factor)
     }
 
