@@ -1,5 +1,6 @@
 """What the ingress does with a request."""
 
+import asyncio
 import hashlib
 import random
 import re
@@ -7,7 +8,7 @@ import time
 from contextlib import closing
 from http.client import HTTPSConnection
 
-from websockets.sync.client import connect
+from websockets.asyncio.client import connect
 
 from differential.checks import eventually, expect
 from differential.edge.checks.site import (
@@ -197,12 +198,17 @@ def check_stalled_body(site: Site) -> None:
 
 
 def check_websocket(site: Site) -> None:
-    with connect(f"wss://{SHOP}/chat", ssl=site.lab.build_client_context(), open_timeout=30) as connection:
+    """The threads of `websockets.sync` race on a TLS connection."""
+    asyncio.run(asyncio.wait_for(exchange_messages(site), 120))
+
+
+async def exchange_messages(site: Site) -> None:
+    async with connect(f"wss://{SHOP}/chat", ssl=site.lab.build_client_context(), open_timeout=30) as connection:
         # Together they exceed the limit for a request body, which must not apply.
         messages: list[str | bytes] = ["hello", *[random.Random(1).randbytes(BODY_BYTES_MAX // 2)] * 3]
         for message in messages:
-            connection.send(message)
-            expect("the echo equals the message", connection.recv(30) == message, True)
+            await connection.send(message)
+            expect("the echo equals the message", await connection.recv() == message, True)
     expect("close code", connection.close_code, 1000)
 
 

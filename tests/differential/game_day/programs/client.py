@@ -16,9 +16,6 @@ from contextlib import closing
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
-from typing import Any
-
-from websockets.sync.client import connect
 
 from differential.game_day import inventory
 from differential.game_day.programs.calls import (
@@ -30,6 +27,7 @@ from differential.game_day.programs.calls import (
     connect_to_database,
     open_socket,
 )
+from differential.game_day.programs.websocket import WebSocket
 from differential.game_day.record import CALLS_FILE, FORBIDDEN_FILE, Call, Failure, append_line
 
 Result = dict[str, str]
@@ -52,11 +50,9 @@ def open_http(target: str) -> http.client.HTTPConnection:
     return connection
 
 
-def open_websocket(target: str) -> Any:
+def open_websocket(target: str) -> WebSocket:
     stream = open_stream(target, 81)
-    stream.settimeout(None)
-    url = f"ws://{target}:{stream.getpeername()[1]}/chat"
-    return connect(url, sock=stream, open_timeout=CLIENT_TIMEOUT, close_timeout=0, ping_interval=None).__enter__()
+    return WebSocket(stream, f"ws://{target}:{stream.getpeername()[1]}/chat")
 
 
 @cache
@@ -98,8 +94,7 @@ def order(target: str) -> Result:
 def chat(target: str) -> Result:
     text = os.urandom(8).hex()
     with websocket_pool(target).borrow() as connection:
-        connection.send(text)
-        server, echo = connection.recv(CLIENT_TIMEOUT).split()
+        server, echo = connection.exchange(text).split()
         assert echo == text, "wrong echo"
         return {"server": server}
 
