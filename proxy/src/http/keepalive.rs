@@ -1,6 +1,6 @@
 //! State and liveness of a multiplexed connection. If requests are outstanding and nothing arrives, the peer is pinged.
 //! If the ping times out, the connection is marked unresponsive and requests that can fail over do so immediately. It
-//! is closed unless the peer recovers in time.
+//! is closed unless the peer recovers in time. An idle connection is pinged too, and only retired if that times out.
 
 use std::{
     pin::Pin,
@@ -21,6 +21,10 @@ const CHECKS_PER_TIMEOUT: u32 = 2;
 /// `PING_BACKOFF`.
 const PINGS_WITHOUT_DATA_MAX: u32 = 2;
 const PING_BACKOFF: Duration = Duration::from_secs(5 * 60);
+
+/// A path can die without a reset, and a request that is sent on it may not be safe to retry. An idle connection is
+/// therefore pinged this often, and has until the next ping to respond.
+const IDLE_PING_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Timeouts for detecting a dead peer.
 #[derive(Clone, Copy, Debug)]
@@ -125,14 +129,17 @@ enum LivenessEvent {
     Unresponsive,
     /// An unresponsive peer sent data again.
     Recovered,
+    /// A ping timed out on an idle connection. A new connection may work, so this ejects nothing.
+    Stale,
     /// The peer stayed unresponsive for too long.
     Dead,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeepAliveState {
-    /// No requests are outstanding, so no timer runs.
+    /// No requests are outstanding.
     Idle,
+    IdlePingSent,
     /// Waiting for data; holds the number of checks that saw none.
     Waiting(u32),
     PingSent,
@@ -156,7 +163,7 @@ impl KeepAliveMonitor {
     pub(crate) fn new(config: KeepAliveConfig) -> Self {
         Self {
             config,
-            timer: Box::pin(tokio::time::sleep(config.idle_timeout)),
+            timer: Box::pin(tokio::time::sleep(IDLE_PING_INTERVAL)),
             stage: KeepAliveState::Idle,
             activity: 0,
             pings: 0,
@@ -197,9 +204,27 @@ impl KeepAliveMonitor {
             }
             // Existing requests continue; new ones use a fresh connection.
             Some(LivenessEvent::Recovered) => link.phase.store(RETIRED, Ordering::Relaxed),
+            Some(LivenessEvent::Stale) => link.retire(),
             Some(LivenessEvent::Dead) => return true,
         }
         false
+    }
+
+    fn poll_idle(&mut self, cx: &mut Context<'_>, activity: u64, mut send_ping: impl FnMut()) -> Option<LivenessEvent> {
+        // gRPC servers allow no pings without a request.
+        let may_ping = self.pings_max == u32::MAX;
+        while may_ping && self.timer.as_mut().poll(cx).is_ready() {
+            if self.stage == KeepAliveState::IdlePingSent && activity == self.activity {
+                return Some(LivenessEvent::Stale);
+            }
+            self.activity = activity;
+            send_ping();
+            self.transition(
+                KeepAliveState::IdlePingSent,
+                IDLE_PING_INTERVAL.max(self.config.ping_timeout),
+            );
+        }
+        None
     }
 
     fn poll_event(
@@ -224,9 +249,9 @@ impl KeepAliveMonitor {
             self.transition(KeepAliveState::Waiting(0), check_interval);
         }
         loop {
-            if self.stage == KeepAliveState::Idle {
+            if matches!(self.stage, KeepAliveState::Idle | KeepAliveState::IdlePingSent) {
                 if !has_requests {
-                    return None;
+                    return self.poll_idle(cx, activity, send_ping);
                 }
                 self.activity = activity;
                 self.transition(KeepAliveState::Waiting(0), check_interval);
@@ -239,7 +264,7 @@ impl KeepAliveMonitor {
                 KeepAliveState::Unresponsive => return Some(LivenessEvent::Dead),
                 // A ping times out even if the requests that caused it have been given up or have gone elsewhere.
                 stage if !has_requests && (was_active || stage != KeepAliveState::PingSent) => {
-                    self.stage = KeepAliveState::Idle
+                    self.transition(KeepAliveState::Idle, IDLE_PING_INTERVAL)
                 }
                 KeepAliveState::PingSent if was_active && self.pings >= self.pings_max => {
                     self.transition(KeepAliveState::BackingOff(requests), PING_BACKOFF)
@@ -258,7 +283,10 @@ impl KeepAliveMonitor {
                 KeepAliveState::Waiting(checks) if checks + 1 < CHECKS_PER_TIMEOUT => {
                     self.transition(KeepAliveState::Waiting(checks + 1), check_interval)
                 }
-                KeepAliveState::Waiting(_) | KeepAliveState::Idle | KeepAliveState::BackingOff(_) => {
+                KeepAliveState::Waiting(_)
+                | KeepAliveState::Idle
+                | KeepAliveState::IdlePingSent
+                | KeepAliveState::BackingOff(_) => {
                     send_ping();
                     self.pings += 1;
                     self.transition(KeepAliveState::PingSent, self.config.ping_timeout);
@@ -273,12 +301,12 @@ mod tests {
     use super::*;
 
     /// Counts the pings sent in `minutes` to a peer that acknowledges each one and sends nothing else.
-    async fn count_pings(mut alive: KeepAliveMonitor, minutes: u64) -> u32 {
+    async fn count_pings(mut alive: KeepAliveMonitor, requests: u32, minutes: u64) -> u32 {
         let (mut activity, mut pings) = (0, 0);
         let watching = std::future::poll_fn(|cx| {
             loop {
                 let before = pings;
-                let change = alive.poll_event(cx, activity, 1, || pings += 1);
+                let change = alive.poll_event(cx, activity, requests, || pings += 1);
                 assert_eq!(change, None, "the peer is alive");
                 if pings == before {
                     return Poll::<()>::Pending;
@@ -298,9 +326,12 @@ mod tests {
             ping_timeout: Duration::from_millis(400),
             close_timeout: Duration::from_secs(10),
         };
-        let limited = count_pings(KeepAliveMonitor::with_ping_limit(config), 14).await;
+        let limited = count_pings(KeepAliveMonitor::with_ping_limit(config), 1, 14).await;
         assert_eq!(limited, PINGS_WITHOUT_DATA_MAX + 2, "a quiet stream of 14 minutes");
-        assert!(count_pings(KeepAliveMonitor::new(config), 1).await > 50);
+        assert!(count_pings(KeepAliveMonitor::new(config), 1, 1).await > 50);
+
+        assert_eq!(count_pings(KeepAliveMonitor::with_ping_limit(config), 0, 1).await, 0);
+        assert!((14..=15).contains(&count_pings(KeepAliveMonitor::new(config), 0, 1).await));
     }
 
     #[tokio::test(start_paused = true)]

@@ -72,3 +72,13 @@ async fn only_the_request_that_finds_the_path_dead_fails() {
     assert_eq!(count_failed_posts(&client).await, 1);
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_connections_find_the_path_dead_before_a_request_does() {
+    let mut world = ProxyTestMesh::new();
+    let client = start_with_dead_connections(&mut world).await;
+    let are_retired = async || client.shared.routes.pools().iter().all(|pool| pool.open_count() == 0);
+    eventually("the connections are retired", are_retired).await;
+    assert_eq!(count_failed_posts(&client).await, 0);
+    world.tasks.shutdown().trigger();
+}

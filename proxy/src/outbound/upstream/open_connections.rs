@@ -67,7 +67,7 @@ impl OpenConnections {
         self.insert(path, status, true);
     }
 
-    /// Retires the idle connections to an endpoint that has stopped responding on another one. They send no pings, so each
+    /// Retires the idle connections to an endpoint that has stopped responding on another one. They ping rarely, so each
     /// would lose a request after the endpoint has passed its probe on a new path.
     pub(crate) fn retire_idle(&self, endpoint: &EndpointId) {
         let entries = self.entries.lock();
