@@ -2,6 +2,7 @@
 //! Raft proposals.
 
 mod agent;
+mod clock_jump;
 mod expire;
 mod lease;
 mod pod_reporter;

@@ -49,6 +49,7 @@ def check_asleep(fleet: Fleet) -> None:
         for machine in sleepers:
             machine.process.send_signal(signal.SIGSTOP)
         fleet.advance(seconds)
+        time.sleep(NOTICE_SECONDS)
         fleet.expect_renewed("while the others sleep", *fleet.nodes[:2])
         for machine in sleepers:
             machine.process.send_signal(signal.SIGCONT)
@@ -76,6 +77,21 @@ def check_one_clock(fleet: Fleet, nodes: int) -> None:
             fleet.turn_off(fleet.web)
             fleet.turn_on(fleet.web)
             fleet.expect_service(when)
+
+
+def check_leases_under_wrong_clock(fleet: Fleet) -> None:
+    """The machines' connections reach their maximum age, and they cannot open new ones."""
+    fleet.start(registry_toml='[limits]\nconnection_age = "5s"')
+    node = fleet.nodes[0]
+    fleet.set_clock(node.name, 2 * DAY)
+    time.sleep(30)
+    fleet.set_clock(node.name, 0)
+    expect_recovery(fleet, "the clock is right again")
+    lapses = [line for line in node.log.read_text().splitlines() if "lease lapsed" in line]
+    expect("the leases were kept", {"true" in line.partition("held_back")[2] for line in lapses}, {True})
+
+    fleet.pay.process.kill()
+    eventually("endpoints of a dead machine", lambda: fleet.query("eu", "status")["endpoints"], 0)
 
 
 def check_slow_replica(fleet: Fleet) -> None:

@@ -15,6 +15,7 @@ CUTS = [("in", "in", "raft"), ("out", "out", "raft"), ("both", "in out", "raft")
 GROUPS: Groups[Fleet] = {
     "default": {
         "night-restore": restores.check_night,
+        "wrong-clock-leases": clocks.check_leases_under_wrong_clock,
         "slow-replica": clocks.check_slow_replica,
         "verify": restores.check_verify,
         "leader-cut-off": partial(partitions.check_cut_off, leads=True, directions="in out"),

@@ -12,7 +12,10 @@ use mesh::{
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::lease::{LeaseEpoch, LeaseWithNode, LocalLeases, OrphanedLeases};
+use super::{
+    clock_jump::{ClockJumpDetector, ClockReading},
+    lease::{LeaseEpoch, LeaseWithNode, LocalLeases, OrphanedLeases},
+};
 use crate::{
     error::RegistryApiError,
     node::{context::ApiResult, environment::delayed_interval, metrics::RegistryMetrics},
@@ -59,6 +62,7 @@ pub async fn run_lease_expiry(deps: LeaseExpiryDeps, metrics: RegistryMetrics) {
         deps,
         metrics,
         orphans: OrphanedLeases::default(),
+        clock_jumps: ClockJumpDetector::default(),
         last_sweep: clock::now(),
     };
     let (mut last_scan, mut last_tick) = (clock::now(), clock::now());
@@ -74,10 +78,11 @@ pub async fn run_lease_expiry(deps: LeaseExpiryDeps, metrics: RegistryMetrics) {
             task.orphans = OrphanedLeases::default();
             continue;
         }
-        let is_unreachable = task.deps.leases.lock().check_unreachable(ttl, now.into_std());
+        let is_silent = task.deps.leases.lock().check_unreachable(ttl, now.into_std());
         let mut due = task.deps.leases.lock().take_expired(ttl, now.into_std());
         if now.saturating_duration_since(last_scan) >= SCAN_INTERVAL {
             last_scan = now;
+            task.read_clock();
             due.extend(task.take_expired_orphans());
             task.deps
                 .leases
@@ -85,6 +90,7 @@ pub async fn run_lease_expiry(deps: LeaseExpiryDeps, metrics: RegistryMetrics) {
                 .prune(&task.deps.replica.state(), now.into_std());
             task.sweep().await;
         }
+        let is_unreachable = is_silent || task.clock_jumps.has_jumped_within(ttl, now.into_std());
         let expiries = stream::iter(due).map(|term| task.expire_lease(term, is_unreachable));
         expiries.buffer_unordered(PROPOSALS_MAX).collect::<()>().await;
         task.metrics.leases_held.set(task.deps.leases.lock().len() as f64);
@@ -95,10 +101,23 @@ struct LeaseExpiryTask {
     deps: LeaseExpiryDeps,
     metrics: RegistryMetrics,
     orphans: OrphanedLeases,
+    clock_jumps: ClockJumpDetector,
     last_sweep: Instant,
 }
 
 impl LeaseExpiryTask {
+    fn read_clock(&mut self) {
+        let replica = &self.deps.replica;
+        let state = replica.state();
+        let own = list_verified_leases(&state).filter(|it| it.holder == self.deps.node);
+        let latest_epoch = own.map(|it| it.lease.epoch).max();
+        self.clock_jumps.observe(ClockReading {
+            wall: replica.clock().wall(),
+            at: clock::now().into_std(),
+            latest_epoch: latest_epoch.unwrap_or(0),
+        });
+    }
+
     fn take_expired_orphans(&mut self) -> Vec<LeaseEpoch> {
         let (replica, times) = (&self.deps.replica, self.deps.times);
         if replica.position().leader.is_none()
