@@ -136,7 +136,7 @@ pub struct RequestStats {
     /// Requests that went elsewhere because these endpoints had no capacity for them. Not stored.
     #[serde(skip)]
     pub spilled: u32,
-    /// The requests that did not fail, but got a [client error](RequestResult::is_client_error). Not stored.
+    /// The requests that did not fail, but got a [client error](RequestResult::is_client_error).
     #[serde(skip)]
     pub client_errors: u32,
 }

@@ -155,10 +155,10 @@ fn pack_request_stats(counts: &RequestStats) -> Vec<u8> {
     }
     let mut body = append_encoded(Vec::with_capacity(2 * numbers.len()), &(numbers, &counts.failed))
         .expect("numbers and strings always encode");
-    // Retries come last and are omitted when zero, for compatibility with older versions.
-    if counts.retries > 0 {
-        body.extend(counts.retries.to_le_bytes());
-    }
+    // Older versions lack these counts, so they come last, without trailing zeros.
+    let optional = [counts.retries, counts.client_errors];
+    let used = optional.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+    body.extend(optional[..used].iter().flat_map(|count| count.to_le_bytes()));
     body
 }
 
@@ -182,9 +182,13 @@ fn decode_bucket(body: &[u8], mut put: impl FnMut(u16, u32)) -> postcard::Result
         put(class, count);
         class = class.saturating_add(u16::try_from(skipped).unwrap_or(u16::MAX));
     }
+    let failed = BTreeMap::deserialize(&mut from)?;
+    let optional = from.finalize()?;
+    let read = |offset: usize| Some(u32::from_le_bytes(*optional.get(offset..)?.first_chunk()?));
     Ok(RequestStats {
-        failed: BTreeMap::deserialize(&mut from)?,
-        retries: from.finalize()?.first_chunk().copied().map_or(0, u32::from_le_bytes),
+        failed,
+        retries: read(0).unwrap_or(0),
+        client_errors: read(4).unwrap_or(0),
         ..RequestStats::default()
     })
 }
@@ -227,6 +231,7 @@ mod tests {
                     counts.failed.insert("503".into(), failed);
                     counts.retries = failed - 1;
                 }
+                counts.client_errors = later % 2;
                 now += later;
                 slots.add(now, &counts);
                 plain.entry(now).or_default().merge(&counts);
