@@ -3,6 +3,7 @@
 pub(crate) mod cluster_rpc;
 pub(crate) mod context;
 pub(crate) mod environment;
+pub(crate) mod gateway_probe;
 pub(crate) mod history;
 pub(crate) mod lifecycle;
 pub(crate) mod metrics;

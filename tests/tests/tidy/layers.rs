@@ -25,7 +25,7 @@ const LAYERS: [(&str, &str); 10] = [
          measurements/ejections store/catalog discovery/direct identity/authority store/legacy measurements/quota \
          discovery/registration store/raft store/watch config federation error fuzz identity/pod_directory \
          node/environment node/history measurements/observe node/context operations/lookup node/cluster_rpc \
-         discovery/ingest \
+         node/gateway_probe discovery/ingest \
          node/lifecycle measurements/health operations/what_if operations/drill_monitor operations/drill \
          operations/monitor operations/rollout api app",
     ),

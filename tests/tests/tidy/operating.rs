@@ -123,6 +123,7 @@ fn every_doctor_finding_is_documented() {
                     "not-yet-valid",
                     "wrong-identity",
                     "bad-certificate",
+                    "probe-failed",
                 ]
                 .contains(&piece)
             {

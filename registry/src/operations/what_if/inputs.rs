@@ -6,7 +6,7 @@ use futures_util::future::{join_all, join4};
 use mesh::{
     edge::{CompiledGateway, GatewaySelector},
     model::{ClusterId, EndpointId, EndpointState, GatewayId, Locality, ServiceName, View, WorkloadId},
-    net::grpc,
+    net::probe::ProbeError,
     route::{
         ClientAttributes, RouteSource,
         what_if::{ClientDemand, ForecastInputs, IngressRoutes, ObservedFaults, Scenario},
@@ -21,13 +21,13 @@ use crate::{
     node::{
         cluster_rpc::{NodeClients, node_loads, region_loads},
         context::NodeContext,
+        gateway_probe::probe_gateway,
     },
     store::catalog::{CatalogState, WorkloadLease},
 };
 
 /// Slightly longer than the timeout for connecting to another node.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(1_200);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum gateways to probe. The others are judged by what proxies report.
 const PROBES_MAX: usize = 256;
 /// A region that fails this share of a service's requests cannot take over. Proxies would move away from it.
@@ -42,7 +42,7 @@ pub(super) async fn collect_inputs(context: &NodeContext, scenario: Scenario) ->
         timeout(COLLECT_TIMEOUT, Box::pin(region_loads(context, &mut nodes, request))),
         timeout(COLLECT_TIMEOUT, Box::pin(assess_services(context, service.as_ref()))),
         context.replica.region_ejections(),
-        find_unreachable_gateways(&state),
+        find_unreachable_gateways(context, &state),
     )
     .await;
 
@@ -82,26 +82,34 @@ pub(super) async fn collect_inputs(context: &NodeContext, scenario: Scenario) ->
     (inputs, missing)
 }
 
-/// Returns the unhealthy gateways, and those of other regions that this node cannot connect to. The probe is needed
+/// Returns the unhealthy gateways, and those of other regions that respond to no probe of this node. Probes are needed
 /// because proxies know nothing about a gateway that they do not use, and a disconnected peer reports no changes.
-async fn find_unreachable_gateways(state: &CatalogState) -> Vec<GatewayId> {
+async fn find_unreachable_gateways(context: &NodeContext, state: &CatalogState) -> Vec<GatewayId> {
     let (mut unreachable, mut probes) = (Vec::new(), Vec::new());
     for gateway in state.gateways() {
         let is_in_use = matches!(gateway.state, EndpointState::Ready | EndpointState::Serving);
         if !is_in_use {
             unreachable.push(gateway.id.clone());
         } else if Some(&gateway.region) != state.region() && probes.len() < PROBES_MAX {
-            probes.push(probe_gateway(gateway.id.clone(), gateway.address.clone()));
+            probes.push(async move {
+                let results = probe_gateway(context, gateway, COLLECT_TIMEOUT).await;
+                // A probe takes three round trips, so one to a very distant region cannot finish.
+                let round_trip = context
+                    .views
+                    .load()
+                    .region_status(&gateway.region)
+                    .and_then(|it| it.round_trip);
+                let is_distant = round_trip.is_some_and(|it| it * 4 > COLLECT_TIMEOUT);
+                let has_failed = |result: &Result<(), ProbeError>| match result {
+                    Err(ProbeError::TimedOut { .. }) => !is_distant,
+                    result => result.is_err(),
+                };
+                results.iter().all(has_failed).then(|| gateway.id.clone())
+            });
         }
     }
     unreachable.extend(join_all(probes).await.into_iter().flatten());
     unreachable
-}
-
-/// Returns the ID if the gateway is unreachable.
-async fn probe_gateway(id: GatewayId, address: String) -> Option<GatewayId> {
-    let probe = timeout(PROBE_TIMEOUT, grpc::check_tcp_reachable(&address, PROBE_TIMEOUT));
-    (!matches!(probe.await, Ok(Ok(_)))).then_some(id)
 }
 
 fn add_failing_regions(faults: &mut ObservedFaults, state: &CatalogState, service: &pb::ServiceHealth) {

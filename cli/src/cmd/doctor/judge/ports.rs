@@ -25,6 +25,7 @@ pub(super) fn check_ports(case: &DiagnosisContext<'_>, findings: &mut DoctorChec
         let name = match reach.fault.as_str() {
             fault if is_port_closed(fault) => "port-closed",
             "name" => "name-unresolved",
+            "probe-failed" => "gateway-probe-failed",
             "address" => "address",
             _ => continue,
         };
@@ -43,6 +44,8 @@ pub(super) fn check_ports(case: &DiagnosisContext<'_>, findings: &mut DoctorChec
         let text = format!("{who}: {port} at {address}, from {nodes}: {detail}");
         let next = if name == "name-unresolved" {
             "fix the name in the nodes' DNS, or advertise an IP address"
+        } else if name == "gateway-probe-failed" {
+            "see the gateway's log; a load balancer must forward plain TCP to current gateways, without the PROXY protocol"
         } else {
             "check that it is running and advertised under the right address, and that the port is open from those nodes"
         };

@@ -2,16 +2,20 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::join, stream};
 use mesh::{
     identity::{ExpectedPeer, SystemRole},
-    model::EndpointState,
+    model::{EndpointState, Gateway},
     net::grpc::{self, ClientCredentials},
+    ops::format_error_chain,
 };
 use proto::admin::v1 as pb;
 
 use super::dns::local_dial_address;
-use crate::{node::context::NodeContext, store::catalog::CatalogState};
+use crate::{
+    node::{context::NodeContext, gateway_probe::probe_gateway},
+    store::catalog::CatalogState,
+};
 
 /// Timeout per probe: enough for a distant region, and shorter than the timeout of the client.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,7 +31,40 @@ pub(super) async fn probe_connectivity(context: &NodeContext, state: &CatalogSta
     let credentials = ClientCredentials::from(context.identity.clone());
     let targets = list_probe_targets(context, state).into_iter().take(TARGETS_MAX);
     let attempts: Vec<_> = targets.map(|target| run_probe(target, &credentials)).collect();
-    stream::iter(attempts).buffered(CONCURRENCY_MAX).collect().await
+    let ports = stream::iter(attempts).buffered(CONCURRENCY_MAX).collect::<Vec<_>>();
+    let in_use = state
+        .gateways()
+        .filter(|it| matches!(it.state, EndpointState::Ready | EndpointState::Serving));
+    let probes = Vec::from_iter(in_use.take(TARGETS_MAX).map(|it| find_gateway_fault(context, it)));
+    let gateways = stream::iter(probes).buffered(CONCURRENCY_MAX).collect::<Vec<_>>();
+    let (mut rows, faults) = join(ports, gateways).await;
+
+    for (gateway, detail) in faults.into_iter().flatten() {
+        let has_passed = |row: &pb::Reach, kind: &str, target: &str| {
+            row.kind == kind && row.target == target && row.fault.is_empty()
+        };
+        // If a peer's registry fails its probes too, those name the cause, such as a missing trust bundle.
+        let is_region_reachable = gateway.region == context.config.region
+            || rows.iter().any(|it| has_passed(it, "peer", gateway.region.as_str()));
+        if is_region_reachable
+            && let Some(row) = rows
+                .iter_mut()
+                .find(|it| has_passed(it, "gateway", gateway.id.as_str()))
+        {
+            (row.fault, row.detail) = ("probe-failed".to_owned(), detail);
+        }
+    }
+    rows
+}
+
+async fn find_gateway_fault(context: &NodeContext, gateway: &Gateway) -> Option<(Gateway, String)> {
+    let results = probe_gateway(context, gateway, PROBE_TIMEOUT).await;
+    let errors = Vec::from_iter(results.iter().filter_map(|it| it.as_ref().err()));
+    let reason = format_error_chain(*errors.first()?);
+    Some((
+        gateway.clone(),
+        format!("{} of {} probes failed: {reason}", errors.len(), results.len()),
+    ))
 }
 
 async fn run_probe((mut row, expect): ProbeTarget, credentials: &ClientCredentials) -> pb::Reach {
