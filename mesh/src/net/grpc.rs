@@ -3,6 +3,7 @@
 
 mod body;
 mod client;
+mod client_errors;
 mod coalesce;
 mod connection;
 mod exchange;
@@ -18,6 +19,7 @@ use std::{net::SocketAddr, sync::Arc};
 pub use body::is_max_age_status;
 pub(crate) use client::connect_patiently;
 pub use client::{ChannelTimeouts, ClientCredentials, GrpcDialError, connect_any_node, connect_first_node, dial_grpc};
+pub use client_errors::{CLIENT_ERRORS_HEADER, ask_for_client_errors};
 pub use exchange::CallAbortHandle;
 #[doc(hidden)]
 pub use exchange::ConnectionRetirement;

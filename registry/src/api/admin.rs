@@ -73,6 +73,8 @@ pub(crate) struct AdminHandler {
     personal_expiry: Option<Timestamp>,
     /// When the client certificate became valid.
     certificate_start: Option<Timestamp>,
+    /// The call has [`mesh::net::grpc::CLIENT_ERRORS_HEADER`].
+    wants_client_errors: bool,
 }
 
 /// A catalog state and the revision that it was read at.
@@ -90,6 +92,7 @@ impl AdminHandler {
             tenant_operator: None,
             personal_expiry: None,
             certificate_start: None,
+            wants_client_errors: false,
         }
     }
 

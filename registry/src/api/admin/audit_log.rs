@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mesh::{
     identity::TenantOperator,
     model::{Export, ExportAudience, ImportPolicy, OverrideId, ServiceName, Tenant, TenantId},
-    net::grpc::{CertificateExpiry, CertificateStart, GrpcCaller},
+    net::grpc::{CLIENT_ERRORS_HEADER, CertificateExpiry, CertificateStart, GrpcCaller},
     rules::RecordSpec,
 };
 use tracing::info;
@@ -38,6 +38,7 @@ impl AdminHandler {
             tenant_operator: caller.and_then(|caller| TenantOperator::from_id(caller.id.as_ref()?)),
             personal_expiry: person.map(|_| CertificateExpiry::from_request(request).unwrap_or_default()),
             certificate_start: request.extensions().get().map(|CertificateStart(at)| *at),
+            wants_client_errors: request.metadata().contains_key(CLIENT_ERRORS_HEADER),
             context: Arc::clone(&self.context),
             operator: operator.unwrap_or_else(|| Arc::clone(&self.operator)),
         }

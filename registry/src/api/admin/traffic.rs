@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, iter, time::Duration};
 
 use mesh::{
     model::Namespace,
-    traffic::{RequestStats, TrafficBucket, TrafficEdge},
+    traffic::{RequestStats, TrafficBucket, TrafficEdge, encode_report},
 };
 use prost::Message;
 use proto::{
@@ -71,12 +71,18 @@ impl AdminHandler {
             }
             reply.over_ms = saturate_to_u64(over.as_millis());
             edges.retain(|((edge, _), _)| !is_by_namespace || namespaces.contains(edge.callee.service.namespace()));
+            if !self.wants_client_errors {
+                edges.iter_mut().for_each(|((_, counts), _)| counts.client_errors = 0);
+            }
             reply.traffic = encode_busiest_edges(edges);
         }
         if request.whole_region {
             let mut others = NodeClients::default();
             request.whole_region = false;
-            reply.nodes = others.query_traffic(&self.context, &request).await;
+            reply.nodes = match self.wants_client_errors {
+                true => others.query_traffic_with_client_errors(&self.context, &request).await,
+                false => others.query_traffic(&self.context, &request).await,
+            };
             reply.unanswered = others.unresponsive.into_iter().collect();
             let peers = self.peer_statuses(&reading.state).into_iter();
             let silent = peers.filter(|peer| !peer.connected).map(|peer| pb::SilentPeer {
@@ -113,7 +119,8 @@ fn encode_busiest_edges(mut edges: Vec<((TrafficEdge, RequestStats), bool)>) -> 
     let mut bytes_left = RESPONSE_BYTES_MAX;
     let shown = edges.iter().map(|((edge, counts), by_callee)| Traffic {
         by_callee: *by_callee,
-        ..edge.to_proto(counts)
+        caller: edge.caller.to_string(),
+        ..encode_report(&edge.callee, counts)
     });
     let fits = |message: &Traffic| {
         bytes_left = bytes_left.saturating_sub(message.encoded_len());

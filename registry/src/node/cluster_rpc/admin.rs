@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::future::join_all;
 use mesh::{
     identity::{ExpectedPeer, SystemRole},
-    net::grpc::{self, ChannelTimeouts, ClientCredentials, MESSAGE_BYTES_MAX},
+    net::grpc::{self, ChannelTimeouts, ClientCredentials, MESSAGE_BYTES_MAX, ask_for_client_errors},
 };
 use proto::admin::v1::{TrafficReply, TrafficRequest, admin_client::AdminClient};
 use tonic::{Response, Status, transport::Channel};
@@ -37,6 +37,16 @@ impl NodeClients {
     /// Fetches the traffic statistics of all other nodes.
     pub(crate) async fn query_traffic(&mut self, context: &NodeContext, request: &TrafficRequest) -> Vec<TrafficReply> {
         let call = |mut admin: AdminClient<_>| async move { admin.get_traffic(request.clone()).await };
+        self.query_all(context, call).await
+    }
+
+    pub(crate) async fn query_traffic_with_client_errors(
+        &mut self,
+        context: &NodeContext,
+        request: &TrafficRequest,
+    ) -> Vec<TrafficReply> {
+        let call =
+            |mut admin: AdminClient<_>| async move { admin.get_traffic(ask_for_client_errors(request.clone())).await };
         self.query_all(context, call).await
     }
 

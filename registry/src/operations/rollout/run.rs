@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh::{
-    model::{EndpointState, Labels, ObjectId, RegionId, ServiceName, View},
+    model::{EndpointState, Labels, ObjectId, RegionId, View},
     route,
     rules::{
         ParsedObject, Spec,
@@ -88,10 +88,11 @@ impl RolloutObjects<'_> {
 }
 
 impl RolloutController {
-    /// Counts the region's requests to one version of a service over `span`, grouped by serving region.
+    /// Counts the region's requests to one version of a service over `span`, grouped by serving region. Client errors
+    /// count as failures as far as they exceed those of the other versions in their region.
     async fn fetch_request_counts(
         &mut self,
-        service: &ServiceName,
+        RolloutProgress { service, weight, .. }: &RolloutProgress,
         version: &str,
         span: Duration,
     ) -> BTreeMap<Box<str>, RequestStats> {
@@ -101,14 +102,30 @@ impl RolloutController {
             service: service.to_string(),
             ..TrafficRequest::default()
         };
-        let responses = self.node_clients.query_traffic(&self.context, &request).await;
+        let responses = self
+            .node_clients
+            .query_traffic_with_client_errors(&self.context, &request)
+            .await;
         let (_, mut edges) = self.context.traffic.counts_by_edge(span, Some(service));
         let reported = responses.iter().flat_map(|reply| &reply.traffic);
         edges.extend(reported.filter_map(|message| TrafficEdge::from_proto(message).ok()));
-        let mut sums = BTreeMap::<_, RequestStats>::new();
-        for (edge, counts) in edges.iter_mut().filter(|(edge, _)| *edge.callee.version == *version) {
+
+        let (mut sums, mut others) = (BTreeMap::<_, RequestStats>::new(), BTreeMap::new());
+        for (edge, counts) in &mut edges {
             counts.take_refusals();
+            let sums = if *edge.callee.version == *version {
+                &mut sums
+            } else {
+                &mut others
+            };
             sums.entry(edge.callee.region.clone()).or_default().merge(counts);
+        }
+
+        // Requests that a header selects are not like the others.
+        for (region, counts) in sums.iter_mut().filter(|_| *weight > 0) {
+            if let Some(part) = counts.excess_client_errors(others.get(region).into_iter()) {
+                counts.fail_client_errors(part);
+            }
         }
         sums
     }
@@ -231,14 +248,14 @@ impl RolloutController {
         };
         if let Some(state) = before.filter(is_measured) {
             let span = context.now().since(state.since);
-            seen.by_region = self.fetch_request_counts(&plan.service, version, span).await;
+            seen.by_region = self.fetch_request_counts(state, version, span).await;
             seen.by_region.values().for_each(|counts| seen.step.merge(counts));
             if span > RECENT_WINDOW {
-                seen.by_region = self.fetch_request_counts(&plan.service, version, RECENT_WINDOW).await;
+                seen.by_region = self.fetch_request_counts(state, version, RECENT_WINDOW).await;
             }
             seen.by_region.values().for_each(|counts| seen.recent.merge(counts));
             if seen.recent.waiting.overdue > 0 {
-                seen.latest_by_region = self.fetch_request_counts(&plan.service, version, HEALTH_WINDOW).await;
+                seen.latest_by_region = self.fetch_request_counts(state, version, HEALTH_WINDOW).await;
             }
         }
         seen

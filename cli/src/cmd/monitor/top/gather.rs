@@ -9,6 +9,7 @@ use std::{
 use futures_util::future::try_join_all;
 use mesh::{
     edge::GatewaySelector,
+    net::grpc::ask_for_client_errors,
     traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge},
 };
 use proto::admin::v1::{SilentPeer, TrafficReply, TrafficRequest};
@@ -147,7 +148,7 @@ pub(crate) async fn fetch_time_series(
 
 /// Fetches traffic metrics and sums them across the region's nodes.
 pub(crate) async fn fetch_traffic(client: &RegistryAdminClient, request: TrafficRequest) -> CliResult<RegionTraffic> {
-    let reply = rpc!(client.get_traffic(request)).await?;
+    let reply = rpc!(client.get_traffic(ask_for_client_errors(request))).await?;
     let mut traffic = RegionTraffic {
         region: reply.position.clone().unwrap_or_default().region,
         unanswered: reply.unanswered.clone(),

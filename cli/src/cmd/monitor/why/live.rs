@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use mesh::traffic::{TrafficCallee, TrafficCaller};
+use mesh::traffic::{RequestStats, TrafficCallee, TrafficCaller};
 use proto::admin::v1::{ReadOptions, WhyReply};
 use serde::Serialize;
 
@@ -36,6 +36,8 @@ struct CalleeTrafficShare {
     planned_percent: f64,
     live_percent: f64,
     requests: u64,
+    failed: u64,
+    client_errors: u32,
 }
 
 /// Whether the source is a peer region. Returns `None` if the query fails or times out.
@@ -77,22 +79,24 @@ fn collect_planned_shares(reply: &WhyReply) -> Vec<(TrafficCallee, f64)> {
 }
 
 fn compare_traffic_shares(planned: Vec<(TrafficCallee, f64)>, measured: &[RegionTraffic]) -> LiveTrafficSplit {
-    let mut both = BTreeMap::<TrafficCallee, (f64, u64)>::new();
+    let mut both = BTreeMap::<TrafficCallee, (f64, RequestStats)>::new();
     for (callee, percent) in planned {
         both.entry(callee).or_default().0 += percent;
     }
     for (edge, measured) in measured.iter().flat_map(|one| &one.edges) {
         if matches!(edge.caller, TrafficCaller::Account(..)) {
-            both.entry(edge.callee.clone()).or_default().1 += measured.counts.requests();
+            both.entry(edge.callee.clone()).or_default().1.merge(&measured.counts);
         }
     }
-    let all: u64 = both.values().map(|(_, requests)| requests).sum();
-    both.retain(|_, (planned, requests)| all > 0 && (*planned > 0.0 || *requests > 0));
-    let share = |(callee, (planned_percent, requests)): (_, (f64, u64))| CalleeTrafficShare {
+    let all: u64 = both.values().map(|(_, counts)| counts.requests()).sum();
+    both.retain(|_, (planned, counts)| all > 0 && (*planned > 0.0 || counts.requests() > 0));
+    let share = |(callee, (planned_percent, counts)): (_, (f64, RequestStats))| CalleeTrafficShare {
         callee,
         planned_percent,
-        live_percent: requests as f64 / all as f64 * 100.0,
-        requests,
+        live_percent: counts.requests() as f64 / all as f64 * 100.0,
+        requests: counts.requests(),
+        failed: counts.failures(),
+        client_errors: counts.client_errors,
     };
     LiveTrafficSplit {
         shares: both.into_iter().map(share).collect(),
@@ -108,12 +112,23 @@ pub(super) fn render_live_split(live: Option<&LiveTrafficSplit>, region: &str) -
     if live.shares.is_empty() {
         return String::new();
     }
-    let mut table = TextTable::new("PLANNED | LIVE | REQUESTS | SERVICE | VERSION | SERVED BY");
+    let mut table = TextTable::new("PLANNED | LIVE | REQUESTS | FAILED | 4XX | SERVICE | VERSION | SERVED BY");
     for share in &live.shares {
         let [planned, live] = [share.planned_percent, share.live_percent].map(|percent| format!("{percent:.1}%"));
-        let (callee, requests) = (&share.callee, format_thousands(share.requests));
+        let [requests, failed, client_errors] =
+            [share.requests, share.failed, share.client_errors.into()].map(format_thousands);
+        let callee = &share.callee;
         let region = format_serving_region(&callee.region);
-        table.add_row(&[&planned, &live, &requests, &callee.service, &callee.version, &region]);
+        table.add_row(&[
+            &planned,
+            &live,
+            &requests,
+            &failed,
+            &client_errors,
+            &callee.service,
+            &callee.version,
+            &region,
+        ]);
     }
     let mut text = format!("all requests of callers in {region}, last minute:\n");
     text += &table.render_or("");
