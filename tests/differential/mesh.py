@@ -258,6 +258,14 @@ class Mesh:
         """Exports `<name>.<namespace>` to all peers. Their proxies learn of it a little later: poll for the effect."""
         self.cli(region, "export", service, "--to", "all", "--force")
 
+    def join_node(self, region: str, number: int, toml: str = "") -> tuple[Daemon, str]:
+        """Adds a registry node, and returns it with its API address."""
+        ports = {listener: allocate_port() for listener in ("api", "raft", "federation", "http", "dns")}
+        listen = {listener: f"127.0.0.1:{port}" for listener, port in ports.items()}
+        config = self._write_config(region, f"{region}-registry-{number}", {"listen": listen}, toml)
+        token = self.cli(region, "registry", "node-token").strip()
+        return self._start_daemon("registry", config, ports["http"], ports["http"], "--join", token), listen["api"]
+
     def start_proxy(
         self,
         region: str,

@@ -22,6 +22,14 @@ def check_proof(site: Site) -> None:
         assert report["run"]["ended_at_ms"] < report["run"]["ends_at_ms"], "the drill ran to its end"
 
 
+def check_usual_404(site: Site) -> None:
+    site.start()
+    with load(site.client.outbound, 9, "/missing"), load(site.client.outbound, 21) as responses:
+        wait_for_more(responses, 210)
+        report = site.drill(f"{EVACUATE} --for 8s")
+    assert report["outcome"] == "SUCCEEDED", report["run"]["verdict"]
+
+
 def check_idle_service(site: Site) -> None:
     site.start()
     site.add_replica("eu", "idle", "idle")

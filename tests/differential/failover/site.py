@@ -25,7 +25,8 @@ class ReplicaHandler(BaseHTTPRequestHandler):
             self.server.has_crashed = True
             return
         time.sleep(self.server.delay)
-        head = f"HTTP/1.0 {self.server.status} \r\ncontent-length: {len(self.server.region)}\r\n\r\n"
+        status = 404 if self.path == "/missing" else self.server.status
+        head = f"HTTP/1.0 {status} \r\ncontent-length: {len(self.server.region)}\r\n\r\n"
         self.wfile.write((head + self.server.region).encode())
 
 
@@ -51,9 +52,11 @@ class Site(Mesh):
         self.client = self.start_proxy("eu", "web", "shop")
         eventually("the standby", lambda: call(self.client, "http://pay.shop.svc.us.region.isthmus/"), (200, "us"))
 
-    def add_replica(self, region: str, name: str, service: str = "pay") -> Replica:
+    def add_replica(self, region: str, name: str, service: str = "pay", version: str = "v1") -> Replica:
         replica = Replica(region)
-        replica.proxy = self.start_proxy(region, name, "shop", services=[Service(service, 80, replica.port)])
+        replica.proxy = self.start_proxy(
+            region, name, "shop", services=[Service(service, 80, replica.port)], labels={"version": version}
+        )
         return replica
 
     def drill(self, line: str, *command: str) -> Any:
@@ -64,14 +67,14 @@ class Site(Mesh):
 
 
 @contextmanager
-def load(port: int, per_second: int = 20) -> Iterator[list[Response]]:
+def load(port: int, per_second: int = 20, path: str = "/") -> Iterator[list[Response]]:
     """Calls `pay` however slow it is, and yields the responses so far."""
     responses: list[Response] = []
     stop = threading.Event()
 
     def send() -> None:
         try:
-            responses.append(fetch_page(port, "http://pay.shop/"))
+            responses.append(fetch_page(port, f"http://pay.shop{path}"))
         except (OSError, http.client.HTTPException) as error:
             responses.append((0, repr(error)))
 

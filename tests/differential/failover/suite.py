@@ -4,7 +4,7 @@ import argparse
 from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
-from differential.failover import drills, routing
+from differential.failover import drills, reports, routing
 from differential.failover.site import Site
 from differential.mesh import require_tools
 
@@ -12,11 +12,14 @@ GROUPS: Groups[Site] = {
     "default": {
         "command": drills.check_command,
         "proof": drills.check_proof,
+        "usual-404": drills.check_usual_404,
         "standby-404": partial(routing.check_refusing_standby, by_policy=False),
         "standby-denies": partial(routing.check_refusing_standby, by_policy=True),
         "starved": routing.check_starved_sidecar,
         "evidence-off": routing.check_evidence_switched_off,
         "shared-address": drills.check_shared_gateway_address,
+        "load-balancer": reports.check_broken_load_balancer,
+        "canary-404": reports.check_canary_with_404,
         "crash-one": partial(routing.check_crashing_request, at_home=1),
         "crash-three": partial(routing.check_crashing_request, at_home=3),
     },

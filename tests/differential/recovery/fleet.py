@@ -11,7 +11,7 @@ from cryptography import x509
 from differential.checks import call, eventually
 from differential.consul_api.lab import Application
 from differential.edge.objects import build_object
-from differential.mesh import Daemon, Mesh, Process, Proxy, Service, SetupError, allocate_port, fetch_page
+from differential.mesh import Daemon, Mesh, Process, Proxy, Service, SetupError, fetch_page
 
 HOUR, DAY = 3600, 86400
 
@@ -180,9 +180,6 @@ class Fleet(Mesh):
         return Process(config.with_suffix(".log"), binary, *arguments, env=environment, group=group_id(config.stem))
 
     def _add_node(self, number: int, toml: str) -> Daemon:
-        ports = {listener: allocate_port() for listener in ("api", "raft", "federation", "http", "dns")}
-        listen = {listener: f"127.0.0.1:{port}" for listener, port in ports.items()}
-        config = self._write_config("eu", f"eu-registry-{number}", {"listen": listen}, toml)
-        token = self.cli("eu", "registry", "node-token").strip()
-        self.node_addresses.append(listen["api"])
-        return self._start_daemon("registry", config, ports["http"], ports["http"], "--join", token)
+        node, address = self.join_node("eu", number, toml)
+        self.node_addresses.append(address)
+        return node
