@@ -5,7 +5,7 @@ use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, Version, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -18,7 +18,7 @@ use mesh::{
         pending_handshakes::HandshakeLimits,
     },
     ops::{MetricsRegistry, format_error_chain},
-    runtime::{ExitPolicy, HyperExecutor, Shutdown, TaskSupervisor},
+    runtime::{ExitPolicy, HyperExecutor, Shutdown, TaskSupervisor, clock},
 };
 use rustls::ServerConfig;
 use tokio::{net::TcpListener, sync::Semaphore};
@@ -42,8 +42,11 @@ const UNAUTHENTICATED_LIMITS: HandshakeLimits = HandshakeLimits {
 const BODY_BYTES_MAX: usize = 7 << 20;
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const STREAMS_MAX: u32 = 100;
-/// Timeout for the TLS handshake, the headers and the body. Matches the API server's webhook timeout.
+/// Timeout for the TLS handshake and the body. Matches the API server's webhook timeout.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait for the next HTTP/1.1 request. The API server does not retry a review that crosses our close, so it must
+/// close an idle connection first, which it does after 90 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Connections are closed after this long, so they rebalance across controller replicas.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 /// Time for in-flight requests to finish when a connection or the server closes.
@@ -93,15 +96,26 @@ impl WebhookServer {
             Err(_) => return debug!(%peer, "TLS handshake timed out"),
         };
         let (tasks, stop) = (self.tasks.clone(), self.tasks.shutdown().clone());
-        let service = service_fn(move |request| {
+        let opened = clock::now();
+        let service = service_fn(move |request: Request<Incoming>| {
             let server = Arc::clone(&self);
-            async move { Ok::<_, Infallible>(server.handle_request(request).await) }
+            // HTTP/1.1 can announce a close only in a response.
+            let is_last = request.version() == Version::HTTP_11 && opened.elapsed() + IDLE_TIMEOUT > CONNECTION_AGE_MAX;
+            async move {
+                let mut response = server.handle_request(request).await;
+                if is_last {
+                    response
+                        .headers_mut()
+                        .insert(header::CONNECTION, header::HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response)
+            }
         });
         let mut builder = auto::Builder::new(HyperExecutor("webhook-call", tasks));
         builder
             .http1()
             .timer(TokioTimer::new())
-            .header_read_timeout(IO_TIMEOUT)
+            .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX);
         builder
             .http2()

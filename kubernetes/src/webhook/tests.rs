@@ -213,6 +213,7 @@ async fn serves_reviews_over_http1_and_http2() {
     ] {
         assert!(counted.contains(line), "{counted}");
     }
+    assert_close_is_announced(&caller, &tasks).await;
     // An idle connection does not block shutdown.
     let _idle = caller.connect("h2").await;
     tokio::time::pause();
@@ -221,4 +222,26 @@ async fn serves_reviews_over_http1_and_http2() {
         .await
         .expect("ends in time")
         .unwrap();
+}
+
+/// Uses one HTTP/1.1 connection as rarely as the API server may, until the server says that it closes it.
+async fn assert_close_is_announced(caller: &WebhookTestClient, tasks: &TaskSupervisor) {
+    let io = caller.connect("http/1.1").await;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.unwrap();
+    tasks.spawn("client", ExitPolicy::Ignore, async { drop(connection.await) });
+    for _ in 0..10 {
+        let request = Request::get("/").header("host", "x").body(Full::<Bytes>::default());
+        let response = sender
+            .send_request(request.unwrap())
+            .await
+            .expect("the connection is open");
+        if response.headers().get("connection").is_some_and(|it| it == "close") {
+            return;
+        }
+        response.collect().await.unwrap();
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(90)).await;
+        tokio::time::resume();
+    }
+    panic!("the connection has no maximum age");
 }
