@@ -2,16 +2,18 @@
 //! binary; tests note where something is faked.
 
 mod catalogue;
-mod slow;
+mod disk;
 
 use std::{
     fs,
     net::{SocketAddr, TcpListener},
     path::Path,
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
+use disk::with_disk;
+use lab::PortBlock;
 use mesh::{
     identity::{ClientAuth, ExpectedPeer, KeyRequest, LocalIdentity, Svid, SystemRole, TrustBundle, TrustDomain},
     model::RegionId,
@@ -19,6 +21,7 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::{ExitPolicy, Shutdown, TaskSupervisor, WallClock, clock},
 };
+use parking_lot::Mutex;
 use proto::{
     admin::v1::RemovePeerRequest,
     registry::v1::{Interest, Start, WatchRequest, watch_client::WatchClient, watch_request::Kind},
@@ -28,7 +31,6 @@ use registry::{
     authority::{IssuingCa, RootCa},
 };
 use serde_json::Value;
-use slow::SlowSyncFileSystem;
 use tempfile::TempDir;
 use tests::{InProcessRegion, TestFederation, eventually, eventually_within, run_isthmus};
 
@@ -92,9 +94,10 @@ async fn wait_for_findings(region: &InProcessRegion, names: &[&str]) -> DoctorOu
 }
 
 /// Returns an address that nothing listens on.
+/// Not an ephemeral port: the kernel may give one of those to another socket as soon as it is free.
 fn find_unused_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
+    static PORTS: LazyLock<Mutex<PortBlock>> = LazyLock::new(|| Mutex::new(PortBlock::reserve(100).unwrap()));
+    PORTS.lock().take().unwrap().to_string()
 }
 
 /// Writes operator credentials with a certificate that `authority` issued at `at` for `life`, and with these trust
@@ -230,8 +233,9 @@ async fn distinguishes_causes_of_connection_failure() {
     assert_eq!(run_doctor(&address, &own).names, [""; 0]);
     // Whatever the cause, `doctor` adds how long the certificates last without a registry.
     let time_left = "certificates-running-out";
+    let closed = [find_unused_address()];
     eventually("doctor knows the time left", async || {
-        run_doctor(&[find_unused_address()], &own).names == [time_left, "port-closed"]
+        run_doctor(&closed, &own).names == [time_left, "port-closed"]
     })
     .await;
     let names = |addresses: &[String], dir: &Path| {
@@ -397,29 +401,18 @@ async fn reports_unreachable_dns_upstream() {
     solo.shut_down().await;
 }
 
-/// Uses the real disk, and sets `disk_reserve_mib` relative to its free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_nearly_full_and_full_disk() {
-    let here = rustix::fs::statvfs(std::env::temp_dir().as_path()).unwrap();
-    let free_mib = (here.f_bavail * here.f_frsize) >> 20;
-    let reserve = |mib: u64| format!("[raft]\ndisk_reserve_mib = {}\n", mib.max(16));
-    let nearly = SingleNodeRegion::start("", &reserve(free_mib / 3)).await;
-    assert_eq!(nearly.finding_names(), ["disk-nearly-full"]);
-    nearly.shut_down().await;
-    let full = SingleNodeRegion::start("", &reserve(free_mib * 2)).await;
-    assert_eq!(full.finding_names(), ["disk-full"]);
-    full.shut_down().await;
+    for (free_mib, finding) in [(200, "disk-nearly-full"), (32, "disk-full")] {
+        let solo = SingleNodeRegion::start_with_environment("", "", with_disk(free_mib, Duration::ZERO)).await;
+        assert_eq!(solo.finding_names(), [finding], "{:#}", solo.run_doctor().report);
+        solo.shut_down().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_slow_disk() {
-    let slow = |config: &registry::Config| {
-        let machine = NodeEnvironment::real(config);
-        NodeEnvironment {
-            files: Arc::new(SlowSyncFileSystem(machine.files)),
-            ..machine
-        }
-    };
+    let slow = with_disk(10_000, Duration::from_millis(600));
     let solo = SingleNodeRegion::start_with_environment("", "", slow).await;
     let diagnosis = solo.run_doctor();
     let findings = diagnosis.report["findings"].as_array().unwrap();
