@@ -28,6 +28,7 @@ pub use isthmus::drill;
 pub use isthmus::drill_effect;
 pub use isthmus::egress::{EgressAllowRule, EgressPolicySpec};
 pub use isthmus::expiry;
+pub(crate) use isthmus::failover::EvidenceMode;
 pub use isthmus::failover::FailoverPolicySpec;
 pub use isthmus::objective::{SloSpec, SloTarget};
 #[doc(hidden)]

@@ -41,14 +41,18 @@ def check_starved_sidecar(site: Site) -> None:
     expect("executions", site.standby.requests, len(responses))
 
 
-def check_evidence_switched_off(site: Site) -> None:
+def check_evidence_switched_off(site: Site, mode: str) -> None:
     site.start(at_home=2)
     with load(site.client.outbound) as responses:
         for replica in site.home:
             replica.status = 500
         eventually("the last responses", lambda: set(responses[-40:]), {(200, "us")})
 
-        evidence = dict.fromkeys(("errors", "latency", "capacity"), False)
-        site.apply("eu", [build_object("isthmus.dev/v1", "FailoverPolicy", "pay", {"evidence": evidence})])
+        site.apply("eu", [build_object("isthmus.dev/v1", "FailoverPolicy", "pay", {"evidence": {"mode": mode}})])
         wait_for_more(responses, 60)
         expect("responses", set(wait_for_more(responses, 60)), {(500, "eu")})
+        eventually("the report", lambda: "would try" in site.cli("eu", "why", "pay.shop"), mode == "report")
+
+        for replica in site.home:
+            site.kill(replica.proxy)
+        eventually("responses without live endpoints at home", lambda: set(responses[-20:]), {(200, "us")})

@@ -115,6 +115,10 @@ spec:
                   description: The kinds of evidence that may move traffic. All default to true.
                   type: object
                   properties:
+                    mode:
+                      description: Whether evidence moves traffic (the default), is only reported, or is ignored.
+                      type: string
+                      enum: [follow, report, ignore]
                     errors: {type: boolean}
                     latency: {type: boolean}
                     capacity: {type: boolean}

@@ -285,7 +285,7 @@ fn build_example_objects() -> BTreeMap<&'static str, Value> {
         ("EgressPolicy", json!({"default": "deny", "allow": ["api.example.com:443"], "openUntil": "2026-01-31T18:00:00Z", "gateway": "out.shop"})),
         ("FailoverPolicy", json!({"service": "pay", "mode": "nearest", "order": ["us"], "allowedRegions": ["eu", "us"],
             "deniedRegions": ["ap"], "localOnly": false, "maxRemotePercent": 50,
-            "evidence": {"errors": true, "latency": false, "capacity": true}, "weights": {"eu": 70, "us": 30}})),
+            "evidence": {"mode": "report", "errors": true, "latency": false, "capacity": true}, "weights": {"eu": 70, "us": 30}})),
         ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "dryRun": true, "descriptors": [
             {"key": "caller", "value": "x", "rate_limit": rate, "descriptors": [{"key": "path", "rate_limit": rate}]}]})),
         ("RequestPriority", json!({"selector": {"matchLabels": {"app": "pay"}}, "concurrent": 100, "classes": [{

@@ -196,6 +196,9 @@ pub struct EvidenceKinds {
     pub latency: bool,
     /// The concurrency limit that a server's proxy has learned.
     pub capacity: bool,
+    /// Errors and latency are judged and reported, but move nothing.
+    #[doc(hidden)]
+    pub is_report_only: bool,
 }
 
 impl Default for EvidenceKinds {
@@ -204,6 +207,7 @@ impl Default for EvidenceKinds {
             errors: true,
             latency: true,
             capacity: true,
+            is_report_only: false,
         }
     }
 }

@@ -4,7 +4,7 @@
 use super::EvidenceKinds;
 use crate::{
     model::{Namespace, ObjectId, RegionId, ServiceName},
-    rules::{BasisPoints, FailoverPolicySpec, ParsedObject, Spec, access::ROOT_NAMESPACES},
+    rules::{BasisPoints, EvidenceMode, FailoverPolicySpec, ParsedObject, Spec, access::ROOT_NAMESPACES},
     view::View,
 };
 
@@ -85,11 +85,15 @@ impl<'a> FailoverPolicies<'a> {
         f64::from(share.0) / f64::from(BasisPoints::ALL.0)
     }
 
-    pub(super) fn evidence(&self) -> EvidenceKinds {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn evidence(&self) -> EvidenceKinds {
+        let mode = self.most_specific(|spec| spec.evidence_mode).unwrap_or_default();
         EvidenceKinds {
-            errors: self.most_specific(|spec| spec.use_errors).unwrap_or(true),
-            latency: self.most_specific(|spec| spec.use_latency).unwrap_or(true),
-            capacity: self.most_specific(|spec| spec.use_capacity).unwrap_or(true),
+            errors: mode != EvidenceMode::Ignore && self.most_specific(|spec| spec.use_errors).unwrap_or(true),
+            latency: mode != EvidenceMode::Ignore && self.most_specific(|spec| spec.use_latency).unwrap_or(true),
+            capacity: mode == EvidenceMode::Follow && self.most_specific(|spec| spec.use_capacity).unwrap_or(true),
+            is_report_only: mode == EvidenceMode::Report,
         }
     }
 

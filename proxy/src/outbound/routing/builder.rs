@@ -323,7 +323,8 @@ impl RouteBuilder {
     ) -> impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint> + 'a {
         let mut gateways: BTreeMap<ClusterId, Arc<[TrackedGateway]>> = BTreeMap::new();
         let limits = policy.and_then(|state| state.policy.pool.as_ref());
-        let (has_others, uses_errors) = (plan.candidates().nth(1).is_some(), plan.evidence.errors);
+        let has_others = plan.candidates().nth(1).is_some();
+        let uses_errors = plan.evidence.errors && !plan.evidence.is_report_only;
         let cluster_ip_peers = self.find_cluster_ip_peers(query.view, &target.service);
         move |candidate| {
             let gateways = match &candidate.via {

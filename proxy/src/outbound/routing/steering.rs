@@ -134,7 +134,12 @@ impl RouteSteering {
             .controller
             .decide(&pool.unwrap_or_default(), rate, &health.pace, now)
         {
-            apply_event(&event, route, health, metrics);
+            match event {
+                OutcomeEvent::NoBetterTier(tier, cause) if self.evidence.is_some_and(|it| it.is_report_only) => {
+                    warn!(service = route.label, %tier, cause = cause.as_str(), "traffic stays: evidence.mode is report");
+                }
+                event => apply_event(&event, route, health, metrics),
+            }
         }
         if self.decisions() != before {
             self.is_changed = true;

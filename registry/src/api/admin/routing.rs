@@ -184,12 +184,19 @@ fn list_reached_endpoints<'a>(view: &'a View, rows: &'a [route::ExplanationRow])
 
 fn build_candidates(view: &View, rows: &[route::ExplanationRow], ejected: &EjectionCounts) -> Vec<pb::Candidate> {
     let mut peers = BTreeMap::new();
+    let is_report_only = |row: &route::ExplanationRow| {
+        route::FailoverPolicies::for_service(view, &row.service)
+            .evidence()
+            .is_report_only
+    };
     let candidate = |row: &route::ExplanationRow| pb::Candidate {
         endpoint: find_endpoint(view, row).map(Into::into),
         to: row.to.clone(),
         tier: row.tier.as_ref().map(|tier| number_tier(tier, &mut peers)),
         percent: row.percent,
-        reason: ejected.reason(&row.endpoint).unwrap_or_else(|| row.reason.clone()),
+        reason: ejected
+            .reason(&row.endpoint, is_report_only(row))
+            .unwrap_or_else(|| row.reason.clone()),
         via_gateway: match &row.via {
             Some(route::EndpointPath::Gateway(cluster)) => format_gateway_ids(view, cluster),
             Some(route::EndpointPath::Direct) | None => String::new(),

@@ -31,7 +31,7 @@ pub(super) struct EjectionCounts(BTreeMap<String, Vec<Option<EndpointCondition>>
 
 impl EjectionCounts {
     /// A human-readable reason; `None` if no proxy reports the endpoint.
-    pub(super) fn reason(&self, id: &EndpointId) -> Option<String> {
+    pub(super) fn reason(&self, id: &EndpointId, is_report_only: bool) -> Option<String> {
         let reported = self.0.get(id.as_str())?;
         let describe = |condition: &Option<EndpointCondition>| {
             let proxies = match reported.iter().filter(|other| *other == condition).count() {
@@ -43,6 +43,12 @@ impl EjectionCounts {
                 Some(EndpointCondition::Diverted(cause)) => format!("diverted by {proxies}: its tier {cause}"),
                 Some(EndpointCondition::ErrorsEverywhere) => {
                     format!("kept in use by {proxies}: the alternatives failed requests too")
+                }
+                Some(EndpointCondition::Degraded(cause)) if is_report_only => {
+                    format!(
+                        "degraded ({}): {proxies} would try other endpoints, but evidence.mode is report",
+                        cause.as_str()
+                    )
                 }
                 Some(EndpointCondition::Degraded(cause)) => {
                     format!(
@@ -235,7 +241,7 @@ mod tests {
         let errors: &[&str] = &["ep-1", "ep-1=ejected-errors"];
         let reports = collect_reports(&[errors, errors, &["ep-1", "ep-2=errors-everywhere"]]);
         assert_eq!(
-            reports.reason(&id("ep-1")).unwrap(),
+            reports.reason(&id("ep-1"), false).unwrap(),
             "ejected by 1 proxy; ejected by 2 proxies: only error responses"
         );
         assert!(matches!(
@@ -247,12 +253,12 @@ mod tests {
         ));
         assert!(
             reports
-                .reason(&id("ep-2"))
+                .reason(&id("ep-2"), false)
                 .unwrap()
                 .starts_with("kept in use by 1 proxy")
         );
         assert_eq!(reports.health_state("ep-2"), HealthState::Up);
-        assert_eq!(reports.reason(&id("ep-3")), None);
+        assert_eq!(reports.reason(&id("ep-3"), false), None);
     }
 
     #[test]

@@ -339,3 +339,24 @@ fn a_deny_list_does_not_exclude_unlisted_regions() {
         assert_eq!(policies.excludes_unlisted_regions(), expected, "{spec}");
     }
 }
+
+#[test]
+fn evidence_mode_limits_the_kinds_of_evidence() {
+    let region = three_regions().policy(ROOT, &json!({"evidence": {"mode": "ignore", "latency": false}}));
+    for (evidence, expected) in [
+        (json!({"errors": true}), [false; 4]),
+        (json!({"mode": "follow"}), [true, false, true, false]),
+        (json!({"mode": "report"}), [true, false, false, true]),
+    ] {
+        let it = region
+            .clone()
+            .policy("shop", &json!({"evidence": evidence}))
+            .plan()
+            .evidence;
+        assert_eq!(
+            [it.errors, it.latency, it.capacity, it.is_report_only],
+            expected,
+            "{evidence}"
+        );
+    }
+}

@@ -56,7 +56,7 @@ pub(crate) struct PlannedTier {
     pub(crate) key: TierKey,
     /// Zero within the region.
     pub(crate) round_trip: Duration,
-    /// Whether it could take more traffic: it has a usable endpoint, and no drill evacuates it.
+    /// Whether it could take more traffic: it has a usable endpoint, and no drill or policy forbids that.
     pub(crate) is_available: bool,
     /// Its share without trial requests.
     pub(crate) share: f64,
@@ -86,7 +86,7 @@ impl PlannedTier {
             Self {
                 key: key.clone(),
                 round_trip: status.and_then(|status| status.round_trip).unwrap_or_default(),
-                is_available: is_ejected || planned().any(|tier| tier.keep > 0.0),
+                is_available: !plan.evidence.is_report_only && (is_ejected || planned().any(|tier| tier.keep > 0.0)),
                 share: planned().map(|tier| tier.planned_share).sum(),
                 endpoints,
             }

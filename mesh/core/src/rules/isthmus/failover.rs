@@ -13,6 +13,15 @@ use crate::{
 const REGIONS_MAX: usize = 256;
 const WEIGHT_MAX: u32 = 10_000;
 
+/// What errors, latency and learned capacity do to traffic. Dead endpoints are avoided in every mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum EvidenceMode {
+    #[default]
+    Follow,
+    Report,
+    Ignore,
+}
+
 /// A parsed FailoverPolicy. Unset preferences are inherited from a less specific policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailoverPolicySpec {
@@ -29,6 +38,7 @@ pub struct FailoverPolicySpec {
     pub is_local_only: bool,
     /// The share of requests that may leave the region while it has a healthy endpoint.
     pub remote_max: Option<BasisPoints>,
+    pub(crate) evidence_mode: Option<EvidenceMode>,
     /// Whether error responses move traffic.
     pub use_errors: Option<bool>,
     /// Whether slow and unanswered requests move traffic.
@@ -94,12 +104,21 @@ pub(in crate::rules) fn read_failover_policy(spec: &SpecField<'_>, metadata: &Ob
         denied_regions: BTreeSet::from_iter(read_regions(&spec.get("deniedRegions"))),
         is_local_only: spec.get("localOnly").flag(),
         remote_max: percent.map(|percent| BasisPoints(percent * 100)),
+        evidence_mode: evidence.get("mode").optional(read_evidence_mode),
         use_errors: evidence.get("errors").optional(SpecField::flag),
         use_latency: evidence.get("latency").optional(SpecField::flag),
         use_capacity: evidence.get("capacity").optional(SpecField::flag),
     };
     warn_about_excluded_preferences(spec, &policy);
     policy
+}
+
+fn read_evidence_mode(field: &SpecField<'_>) -> EvidenceMode {
+    match field.one_of(&["follow", "report", "ignore"]) {
+        Some("report") => EvidenceMode::Report,
+        Some("ignore") => EvidenceMode::Ignore,
+        _ => EvidenceMode::Follow,
+    }
 }
 
 fn read_distribution(spec: &SpecField<'_>) -> Option<TrafficDistribution> {

@@ -82,7 +82,8 @@ impl OutcomeController {
             let ejected_at = self.endpoints.get(id).and_then(|it| it.cleared_at);
             let is_on_probation = ejected_at.is_some_and(|at| now < at + PROBATION_TIME);
             let refuses = (refusing.as_ref() == Some(id)).then_some(DegradedCause::Errors);
-            match detect_outlier(history, &all, size, is_on_probation).or(refuses) {
+            let outlier = detect_outlier(history, &all, size, is_on_probation).or(refuses);
+            match outlier.filter(|_| !self.evidence.is_report_only) {
                 Some(cause) => {
                     self.endpoints.entry(id.clone()).or_default().cleared_at = Some(now);
                     events.push(OutcomeEvent::Outlier(id.clone(), cause));

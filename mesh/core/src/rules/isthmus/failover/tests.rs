@@ -57,6 +57,12 @@ fn findings_name_the_field_and_the_fix() {
             "deniedRegions",
         ),
         (
+            json!({"evidence": {"mode": "off"}}),
+            "refused",
+            "spec.evidence.mode",
+            "follow, report, ignore",
+        ),
+        (
             json!({"evidence": {"errors": "no"}}),
             "refused",
             "spec.evidence.errors",

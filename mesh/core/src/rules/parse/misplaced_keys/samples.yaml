@@ -164,7 +164,7 @@ spec:
   deniedRegions: [ap]
   localOnly: false
   maxRemotePercent: 50
-  evidence: {errors: true, latency: false, capacity: true}
+  evidence: {mode: follow, errors: true, latency: false, capacity: true}
 ---
 apiVersion: isthmus.dev/v1
 kind: EgressPolicy
