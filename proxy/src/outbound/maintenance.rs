@@ -63,8 +63,8 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
         let is_draining = drainer.update(&shared);
         // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
         let report = build_health_report(&shared);
-        let entries = encode_health_report(&report).take(REPORT_ENTRIES_MAX);
-        shared.usage.set_ejected(entries.collect());
+        let entries = encode_health_report(&report).chain(shared.routes.encode_tier_figures());
+        shared.usage.set_ejected(entries.take(REPORT_ENTRIES_MAX).collect());
         start_due_probes(&shared);
         tokio::select! {
             () = stop.triggered() => {

@@ -7,7 +7,7 @@ use mesh::{
     model::{EndpointId, WorkloadId},
     route::{
         eject::FailureKind,
-        report::{EndpointCondition, decode_health_report, encode_health_report},
+        report::{EndpointCondition, TierFigures, decode_health_report, encode_health_report},
     },
     runtime::clock,
 };
@@ -33,14 +33,16 @@ impl ProxyEjections {
     /// Removes what the proxy concluded from requests, for the endpoints that it no longer calls. Without requests it
     /// cannot see them recover, and repeats its last conclusion. It does keep testing connections.
     pub(crate) fn remove_outdated(&mut self, is_called: impl Fn(&EndpointId) -> bool) {
-        let mut report = decode_health_report(std::mem::take(&mut self.ids));
+        let mut report = decode_health_report(self.ids.iter().cloned());
         report.retain(|id, condition| {
             matches!(
                 condition,
                 None | Some(EndpointCondition::Ejected(FailureKind::Connect | FailureKind::Lost))
             ) || EndpointId::parse(id).is_ok_and(|id| is_called(&id))
         });
-        self.ids = encode_health_report(&report).collect();
+        self.ids
+            .retain(|entry| TierFigures::decode(entry).is_some_and(|(id, _)| is_called(&id)));
+        self.ids.extend(encode_health_report(&report));
     }
 }
 

@@ -1,5 +1,7 @@
 """What `what-if`, `doctor`, `why` and a rollout say must match what clients get."""
 
+import re
+
 from differential.checks import call, eventually, expect
 from differential.edge.objects import build_object
 from differential.failover.site import Site, list_failed, load, wait_for_more
@@ -48,3 +50,23 @@ def check_canary_with_404(site: Site) -> None:
         eventually("failed requests", lambda: list_failed(wait_for_more(responses, 30)), [])
     shares = site.query("eu", "why", "pay.shop")["live"]["shares"]
     expect("versions with client errors in `why`", [it["version"] for it in shares if it["client_errors"]], ["v2"])
+
+
+def check_compared_figures(site: Site) -> None:
+    def read_tiers() -> dict[str, tuple[int, int, bool]]:
+        """Each tier's loss rate and share, rounded to 0 or 100, and whether `why` says what brings traffic back."""
+        found = re.findall(r"pay.shop, (.*): (.*)% lost.* gets (.*)%(.*)", site.cli("eu", "why", "pay.shop"))
+        return {
+            tier: (round(int(float(lost)), -2), round(int(float(share)), -2), "traffic returns" in rest)
+            for tier, lost, share, rest in found
+        }
+
+    site.start(at_home=2)
+    with load(site.client.outbound):
+        expect("figures without a problem", read_tiers(), {})
+        for replica in site.home:
+            replica.status = 500
+        eventually("figures", read_tiers, {"same zone": (100, 0, True), "region us": (0, 100, False)})
+        for replica in site.home:
+            replica.status = 200
+        eventually("figures after the recovery", read_tiers, {})

@@ -20,6 +20,7 @@ GROUPS: Groups[Site] = {
         "report-only": partial(routing.check_evidence_switched_off, mode="report"),
         "shared-address": drills.check_shared_gateway_address,
         "load-balancer": reports.check_broken_load_balancer,
+        "figures": reports.check_compared_figures,
         "canary-404": reports.check_canary_with_404,
         "crash-one": partial(routing.check_crashing_request, at_home=1),
         "crash-three": partial(routing.check_crashing_request, at_home=3),

@@ -3,8 +3,12 @@
 //! The report is the list of strings in a heartbeat's `ejected` field: the IDs that the proxy avoids, followed by
 //! `ID=CONDITION` entries. Registry nodes that do not know the second form find no such ID and ignore it.
 
+mod figures;
+
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use self::figures::TierFigures;
 use super::{DegradedCause, eject::FailureKind};
 
 /// Why a proxy reports an endpoint.

@@ -177,6 +177,11 @@ impl RouteManager {
         activity
     }
 
+    pub(crate) fn encode_tier_figures(&self) -> Vec<String> {
+        let cache = self.cache.lock();
+        cache.steering.values().flat_map(|it| it.encode_figures()).collect()
+    }
+
     /// Drops the stats, pools and policy state that no route uses.
     fn prune_cache(&self, cache: &mut RouteCache, view: &View) {
         let routes: Vec<_> = cache.slots.values().map(|slot| slot.load()).collect();

@@ -1,7 +1,11 @@
 //! Feeds a route's sampled outcomes to its [`OutcomeController`] and carries out the decisions: ejections, logs and
 //! metrics. The shares take effect when the route is rebuilt.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use mesh::{
     model::{EndpointId, View},
@@ -38,6 +42,8 @@ pub(crate) struct RouteSteering {
     pub(crate) controller: OutcomeController,
     samplers: HashMap<EndpointId, Arc<OutcomeSampler>>,
     tiers: Vec<TierKey>,
+    /// The share of each tier that has a usable endpoint, and one of those.
+    shares: BTreeMap<TierKey, (f64, EndpointId)>,
     /// The route's request count when it last changed, and when that was.
     requests: (u64, MonotonicTime),
     requests_per_second: f64,
@@ -70,6 +76,13 @@ impl RouteSteering {
         plan.tiers.iter().filter_map(describe).collect()
     }
 
+    /// The entries for the health report. A route without a problem has none.
+    pub(crate) fn encode_figures(&self) -> impl Iterator<Item = String> {
+        let is_reported = self.is_in_use && !self.controller.is_settled();
+        let tiers = self.shares.iter().filter(move |_| is_reported);
+        tiers.filter_map(|(tier, (share, id))| Some(self.controller.figures(tier, *share)?.encode(id)))
+    }
+
     /// Forgets all outcomes if other kinds of evidence count from now on. Returns whether it did.
     pub(crate) fn change_evidence(&mut self, evidence: EvidenceKinds, now: MonotonicTime) -> bool {
         let has_changed = self.evidence.replace(evidence).is_some_and(|before| before != evidence);
@@ -83,6 +96,11 @@ impl RouteSteering {
     pub(crate) fn set_plan(&mut self, plan: &FailoverPlan, view: &View, is_hashed: bool) {
         self.controller.set_plan(plan, view, is_hashed);
         self.tiers.clone_from(&plan.order);
+        self.shares.clear();
+        for tier in &plan.tiers {
+            let unused = (0.0, tier.candidates[0].endpoint.id.clone());
+            self.shares.entry(tier.key.clone()).or_insert(unused).0 += tier.share;
+        }
         self.is_changed = false;
     }
 
@@ -159,10 +177,9 @@ impl RouteSteering {
     }
 
     fn log_shares(&self, service: &str) {
-        for tier in &self.tiers {
+        for (tier, (share, _)) in &self.shares {
             let TierSteering { keep, trial_share, .. } = self.controller.steering(tier);
-            let (loss, slow_probability) = self.controller.estimates(tier).unzip();
-            debug!(service, %tier, keep, trial_share, loss, slow_probability, "shares changed");
+            debug!(service, %tier, keep, trial_share, figures = ?self.controller.figures(tier, *share), "shares changed");
         }
     }
 

@@ -1,5 +1,6 @@
 //! Implements `isthmus resolve` and `isthmus why` with the same code that serves live traffic.
 
+mod comparison;
 mod url;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -94,6 +95,7 @@ impl AdminHandler {
         });
         let mut verdict = explanation.verdict.clone();
         verdict.extend(ejected.describe_errors_everywhere(&explanation.rows));
+        verdict += &comparison::describe_comparison(&view, &explanation.rows, &ejected.figures);
         if origin != own {
             verdict += &format!(
                 "; {own} has only a partial view of {origin}: run the command against that region's registry, too"

@@ -13,7 +13,7 @@ use mesh::{
         self, DegradedCause, ExplanationRow, HealthObservations, HealthState, RouteSource, RouteTarget, TierKey,
         TierSteering,
         eject::FailureKind,
-        report::{EndpointCondition, decode_health_report},
+        report::{EndpointCondition, TierFigures, decode_health_report},
     },
 };
 use proto::admin::v1::EndpointLoadRequest;
@@ -27,12 +27,15 @@ use crate::{
 
 /// What proxies report about each endpoint or gateway, by ID: one condition per proxy.
 #[derive(Debug, Default)]
-pub(super) struct EjectionCounts(BTreeMap<String, Vec<Option<EndpointCondition>>>);
+pub(super) struct EjectionCounts {
+    conditions: BTreeMap<String, Vec<Option<EndpointCondition>>>,
+    pub(super) figures: Vec<(EndpointId, TierFigures)>,
+}
 
 impl EjectionCounts {
     /// A human-readable reason; `None` if no proxy reports the endpoint.
     pub(super) fn reason(&self, id: &EndpointId, is_report_only: bool) -> Option<String> {
-        let reported = self.0.get(id.as_str())?;
+        let reported = self.conditions.get(id.as_str())?;
         let describe = |condition: &Option<EndpointCondition>| {
             let proxies = match reported.iter().filter(|other| *other == condition).count() {
                 1 => "1 proxy".to_owned(),
@@ -73,8 +76,11 @@ impl EjectionCounts {
 
     /// Adds one proxy's report.
     pub(super) fn add(&mut self, entries: impl IntoIterator<Item = String>) {
+        let entries = Vec::from_iter(entries);
+        self.figures
+            .extend(entries.iter().filter_map(|entry| TierFigures::decode(entry)));
         for (id, condition) in decode_health_report(entries) {
-            self.0.entry(id).or_default().push(condition);
+            self.conditions.entry(id).or_default().push(condition);
         }
     }
 
@@ -111,7 +117,7 @@ impl EjectionCounts {
     }
 
     fn conditions(&self, id: &str) -> impl Iterator<Item = EndpointCondition> {
-        self.0.get(id).into_iter().flatten().flatten().copied()
+        self.conditions.get(id).into_iter().flatten().flatten().copied()
     }
 
     fn diversion_cause(&self, id: &EndpointId) -> Option<DegradedCause> {
@@ -122,7 +128,7 @@ impl EjectionCounts {
     }
 
     pub(super) fn is_avoided(&self, id: &str) -> bool {
-        let mut reported = self.0.get(id).into_iter().flatten();
+        let mut reported = self.conditions.get(id).into_iter().flatten();
         reported.any(|condition| condition.is_none_or(EndpointCondition::is_avoided))
     }
 

@@ -26,7 +26,7 @@ use crate::{
     model::EndpointId,
     route::{
         DegradedCause, EvidenceKinds, FailoverPlan, LocalityTier, RampConfig, TierKey, TierSteering,
-        eject::MonotonicTime,
+        eject::MonotonicTime, report::TierFigures,
     },
     traffic::AttemptOutcome,
     view::View,
@@ -234,11 +234,20 @@ impl OutcomeController {
         self.state(tier).map(|state| state.steering).unwrap_or_default()
     }
 
-    /// A tier's estimated loss rate, and the probability that it is slow.
+    /// What is compared of a tier that gets this share of the requests.
     #[doc(hidden)]
     #[must_use]
-    pub fn estimates(&self, tier: &TierKey) -> Option<(f64, f64)> {
-        self.state(tier).map(|it| (it.estimate.loss.mean(), it.estimate.slow()))
+    pub fn figures(&self, tier: &TierKey, share: f64) -> Option<TierFigures> {
+        let (state, to_thousandths) = (self.state(tier)?, |rate: f64| (rate * 1e3).round() as u16);
+        let estimates = [state.estimate.loss, state.estimate.lateness].map(|it| to_thousandths(it.mean()));
+        Some(TierFigures {
+            is_same_zone: *tier == TierKey::Zone,
+            share: to_thousandths(share),
+            estimates: (state.history != OutcomeHistory::default()).then_some(estimates),
+            hold_seconds: state
+                .hold_left(self.updated_at)
+                .map(|it| it.as_secs_f64().ceil() as u16),
+        })
     }
 
     /// The rank of a diverted tier for requests that the others have no room for, best first. `None` if it is down.

@@ -93,7 +93,7 @@ pub(super) struct CommonCause {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct TierEstimate {
     pub(super) loss: RateEstimate,
-    lateness: RateEstimate,
+    pub(super) lateness: RateEstimate,
 }
 
 impl TierEstimate {

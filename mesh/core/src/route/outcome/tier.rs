@@ -234,6 +234,12 @@ impl TierState {
         time.checked_sub(diversion.began)
     }
 
+    /// How much longer it stays diverted at least. `None` if it is not diverted.
+    pub(super) fn hold_left(&self, now: MonotonicTime) -> Option<Duration> {
+        let diversion = self.steering.diverted.and(self.diversion)?;
+        Some(diversion.held_until.saturating_sub(now))
+    }
+
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
         let is_partial = self.failing_since.is_some() && self.estimate.loss.mean() < OUTAGE_LOSS;

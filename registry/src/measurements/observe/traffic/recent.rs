@@ -9,6 +9,7 @@ use std::{
 use mesh::{
     health::QUIET_REQUESTS_MAX,
     model::ServiceName,
+    route::report::TierFigures,
     traffic::{RequestStats, TrafficCallee, TrafficCaller, TrafficEdge, WaitingRequests, decode_report, encode_report},
 };
 use proto::{admin::v1 as pb, registry::v1::Traffic};
@@ -89,7 +90,9 @@ impl RecentTrafficWindow {
     /// the report of a dead proxy ends.
     pub(super) fn record_conditions(&mut self, entries: &[String], validity: Duration, now: Duration) {
         self.remove_expired(now);
-        for entry in entries.iter().filter(|it| it.len() <= ID_BYTES_MAX).take(IDS_MAX) {
+        let entries = entries.iter().filter(|it| it.len() <= ID_BYTES_MAX).take(IDS_MAX);
+        // Figures differ in every report, and would fill the table.
+        for entry in entries.filter(|it| TierFigures::decode(it).is_none()) {
             if let Some(expires_at) = self.conditions.get_mut(entry) {
                 *expires_at = now + validity;
             } else if self.conditions.len() < CONDITIONS_MAX {
