@@ -14,7 +14,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mesh::{
     model::{EndpointState, RegionId, ServiceName},
-    route::{scope_contains, what_if::list_pinned},
+    route::{
+        scope_contains,
+        what_if::{is_member, list_pinned},
+    },
     rules::drill_effect::exported_with,
     traffic::{
         TrafficCaller,
@@ -161,8 +164,13 @@ impl DrillMonitor {
         if let Some(scope) = evacuation_scope(run) {
             let state = context.replica.state();
             let ready = state.all_endpoints().filter(|it| it.state == EndpointState::Ready);
-            let scoped = ready.filter(|endpoint| scope_contains(scope, endpoint));
-            self.tally.scoped = scoped.map(|endpoint| endpoint.service.to_string()).collect();
+            let (scoped, view) = (
+                Vec::from_iter(ready.filter(|it| scope_contains(scope, it))),
+                context.views.load(),
+            );
+            self.tally.scoped = scoped.iter().map(|it| it.service.to_string()).collect();
+            let members = scoped.iter().filter(|it| is_member(&view, it));
+            self.tally.with_members = members.map(|it| it.service.to_string()).collect();
         }
     }
 

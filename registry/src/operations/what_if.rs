@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join;
 use mesh::{
     model::{ClusterId, RegionId, ServiceName, WireError, Zone},
-    route::what_if::{Scenario, combine_forecasts},
+    route::what_if::{Scenario, add_member_problems, combine_forecasts},
 };
 use proto::admin::v1 as pb;
 use tokio::time::timeout;
@@ -54,10 +54,14 @@ pub(crate) async fn predict_on_this_node(
     let (own, of_peers) = join(own, Box::pin(peers::fetch_forecasts(context, request))).await;
     let mut forecasts = BTreeMap::from_iter(of_peers);
     forecasts.insert(context.config.region.clone(), own?);
+
+    let scenario = Scenario::from_request(request);
+    let mut prediction = combine_forecasts(&scenario, &context.config.region, &forecasts);
+    add_member_problems(&mut prediction, &scenario, &context.views.load());
     Ok(pb::Prediction {
         request: Some(request.clone()),
         predicted_at_ms: context.now().0,
-        ..combine_forecasts(&Scenario::from_request(request), &context.config.region, &forecasts)
+        ..prediction
     })
 }
 

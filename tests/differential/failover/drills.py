@@ -1,10 +1,11 @@
 """A drill claims only what its clients got, and ends when it harms them."""
 
+import http.client
 import re
 
 from differential.checks import eventually, expect
-from differential.failover.site import Site, list_failed, load, wait_for_more
-from differential.mesh import Process, allocate_port, fetch_page
+from differential.failover.site import Replica, Site, list_failed, load, wait_for_more
+from differential.mesh import Process, Service, allocate_port, fetch_page
 
 EVACUATE = "evacuate --region eu --force"
 
@@ -91,3 +92,28 @@ def check_shared_gateway_address(site: Site) -> None:
             eventually("tunnels through the gateway", count_tunnels, 0)
         expect("failed requests", list_failed(responses), [])
     balancer.stop()
+
+
+def check_members(site: Site) -> None:
+    """Two of a store's three members are in `eu`."""
+    site.start()
+    for number, region in enumerate(("eu", "eu", "us")):
+        name, service = f"store-{number}", Service("store", 2380, Replica(region).port, "tcp", headless=True)
+        site.start_proxy(region, name, "shop", services=[service], extra_toml=f'workload.hostname = "{name}"')
+    for region in site.regions:
+        site.export(region, "store.shop")
+
+    def predict_outage() -> tuple[int, bool]:
+        done = site.try_cli("eu", "what-if", "--region", "eu", "down")
+        return done.returncode, "1 of 3, too few" in done.stdout
+
+    eventually("the prediction", predict_outage, (1, True))
+    member = http.client.HTTPConnection("127.0.0.1", site.client.outbound)
+    member.set_tunnel("store-0.eu.store.shop.svc.clusterset.local", 2380)
+    member.connect()
+    with load(site.client.outbound):
+        report = site.drill("evacuate --region eu --drain --for 8s")
+    assert "not tested: store.shop" in report["run"]["verdict"]["text"], report["run"]["verdict"]
+    expect("outcome and proof", (report["outcome"], site.is_proven()), ("SUCCEEDED", False))
+    member.request("GET", "/")
+    expect("the member's response", member.getresponse().read(), b"eu")

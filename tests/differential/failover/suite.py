@@ -12,6 +12,7 @@ GROUPS: Groups[Site] = {
     "default": {
         "command": drills.check_command,
         "proof": drills.check_proof,
+        "members": drills.check_members,
         "usual-404": drills.check_usual_404,
         "standby-404": partial(routing.check_refusing_standby, by_policy=False),
         "standby-denies": partial(routing.check_refusing_standby, by_policy=True),

@@ -8,6 +8,7 @@ mod access;
 mod combine;
 mod faults;
 mod forecast;
+mod members;
 mod placement;
 mod routes;
 mod spillover;
@@ -16,6 +17,8 @@ mod tests;
 
 use proto::admin::v1::{EndpointScope, PredictedProblem, Prediction, ServicePrediction, WhatIfRequest};
 
+#[doc(hidden)]
+pub use self::members::{add_member_problems, is_member};
 pub use self::{
     access::{AccessCheck, add_denials, evaluate_access, may_call},
     combine::combine_forecasts,
@@ -26,7 +29,7 @@ pub use self::{
 use super::scope_contains;
 use crate::model::Endpoint;
 
-/// The values of `PredictedProblem::cause`.
+/// The values of `PredictedProblem::cause` that a peer may send.
 pub const PROBLEM_CAUSES: [&str; 9] = [
     "no-endpoint",
     "not-exported",

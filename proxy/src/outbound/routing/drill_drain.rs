@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mesh::{
     model::{ServiceName, Timestamp, View},
-    route::reachable_gateways,
+    route::{reachable_gateways, what_if::is_member},
     rules::drill_effect::DrillAction,
     runtime::clock,
 };
@@ -88,11 +88,14 @@ fn apply_to_connections(shared: &OutboundState, view: &View, now: Timestamp) -> 
             *since
         };
         let is_drained = since.is_some_and(|since| elapsed >= since + DRAIN_GRACE);
-        streams.push(ConnectionStreams {
-            endpoint: Arc::clone(&path.endpoint),
-            count: connection.count_streams(&status),
-            is_drained,
-        });
+        // No other endpoint can take a connection to a member, so the drill does not expect it to move.
+        if path.port.is_some() || !is_member(view, &path.endpoint) {
+            streams.push(ConnectionStreams {
+                endpoint: Arc::clone(&path.endpoint),
+                count: connection.count_streams(&status),
+                is_drained,
+            });
+        }
         if action == ConnectionAction::Close || is_drained {
             let cause = if is_drained {
                 DrillClose::Drained

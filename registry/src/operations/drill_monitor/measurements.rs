@@ -138,7 +138,10 @@ impl DrillMonitor {
             .filter(|_| run.ended_at_ms != 0)
         {
             add(
-                format!("{service}: no request moved and was served, so its standby is untested"),
+                match self.tally.with_members.contains(service) {
+                    true => format!("{service}: its members stayed in use, so their loss is untested"),
+                    false => format!("{service}: no request moved and was served, so its standby is untested"),
+                },
                 false,
             );
         }

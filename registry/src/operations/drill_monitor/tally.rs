@@ -56,6 +56,8 @@ pub(super) struct DrillTally {
     pub(super) regions: BTreeMap<String, RegionTally>,
     /// The services with ready endpoints in the scope of an evacuation.
     pub(super) scoped: BTreeSet<String>,
+    /// Those of them whose endpoints are called by name, and so stay in use.
+    pub(super) with_members: BTreeSet<String>,
     pub(super) steps: Vec<PlacementByService>,
     pub(super) series: DrillSeries,
     pub(super) shift_ms: Option<u64>,
@@ -309,7 +311,7 @@ impl DrillTally {
         streams
     }
 
-    /// The evacuated services of which no request is known to have moved and been served.
+    /// The evacuated services of which no request is known to have moved and been served, or whose members stayed in use.
     pub(super) fn list_untested(&self, run: &pb::DrillRun) -> Vec<&str> {
         let pinned = BTreeSet::from_iter(list_pinned(run.prediction.as_ref()));
         // Traffic can leave a cluster or zone without leaving the region.
@@ -325,7 +327,9 @@ impl DrillTally {
         );
         let is_tested = |service: &str| {
             let mut movements = self.evacuation.iter().filter_map(|step| step.services.get(service));
-            movements.any(|it| it.affected > it.stayed) && served.contains(service)
+            movements.any(|it| it.affected > it.stayed)
+                && served.contains(service)
+                && !self.with_members.contains(service)
         };
         let evacuated = self.scoped.iter().map(String::as_str);
         evacuated

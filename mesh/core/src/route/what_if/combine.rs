@@ -65,12 +65,16 @@ pub fn combine_forecasts(
         );
         prediction.missing.push(text);
     }
+    sort_by_severity(&mut prediction);
+    prediction
+}
+
+pub(super) fn sort_by_severity(prediction: &mut Prediction) {
     prediction.services.sort_by(|one, other| {
         let severity = |it: &ServicePrediction| it.problems.iter().map(|problem| problem.blocks).max();
         let by_load = other.requests_per_second.total_cmp(&one.requests_per_second);
         severity(other).cmp(&severity(one)).then(by_load)
     });
-    prediction
 }
 
 /// What all regions say about one service.
