@@ -62,7 +62,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
         let is_time_dependent = shared.routes.refresh(std::mem::take(&mut needs_rebuild));
         let is_draining = drainer.update(&shared);
         // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
-        let report = build_health_report(&shared);
+        let report = build_health_report(&shared, &standby);
         let entries = encode_health_report(&report).chain(shared.routes.encode_tier_figures());
         shared.usage.set_ejected(entries.take(REPORT_ENTRIES_MAX).collect());
         start_due_probes(&shared);
@@ -174,8 +174,8 @@ fn apply_objects(egress: &EgressState, view: &Arc<View>) {
 /// The registry keeps this many entries of a health report.
 const REPORT_ENTRIES_MAX: usize = 256;
 
-/// Collects the ejected gateways, and the endpoints that are ejected or in a degraded tier.
-fn build_health_report(shared: &OutboundState) -> HealthReport {
+/// Collects the ejected gateways, and the endpoints that are ejected or in a degraded or unreachable tier.
+fn build_health_report(shared: &OutboundState, standby: &StandbyConnections) -> HealthReport {
     let gateways = shared.routes.gateways();
     let gateways = gateways.iter().filter(|gateway| gateway.stats.is_ejected());
     let mut report: HealthReport = gateways.map(|gateway| (gateway.gateway.id.to_string(), None)).collect();
@@ -210,6 +210,11 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
                 report.insert(id(endpoint), Some(EndpointCondition::Ejected(fault)));
             }
         }
+    }
+    for id in &standby.unreachable {
+        report
+            .entry(id.to_string())
+            .or_insert(Some(EndpointCondition::StandbyUnreachable));
     }
     report
 }

@@ -2,9 +2,9 @@
 
 import re
 
-from differential.checks import call, eventually, expect
+from differential.checks import call, eventually, expect, list_findings
 from differential.edge.objects import build_object
-from differential.failover.site import Site, list_failed, load, wait_for_more
+from differential.failover.site import Site, blocked, list_failed, load, wait_for_more
 from differential.mesh import Process, allocate_port
 
 STANDBY = "http://pay.shop.svc.us.region.isthmus/"
@@ -70,3 +70,18 @@ def check_compared_figures(site: Site) -> None:
         for replica in site.home:
             replica.status = 200
         eventually("figures after the recovery", read_tiers, {})
+
+
+def check_firewall_behind_gateway(site: Site) -> None:
+    """The gateway responds to probes, and no request goes to the standby."""
+
+    def ask_tools() -> tuple[bool, bool]:
+        prediction = site.query("eu", "what-if", "--region", "eu", "down")
+        return bool(list_findings(site, "standby-unreachable")), "'unreachable'" in str(prediction)
+
+    site.start()
+    with load(site.client.outbound, per_second=5) as responses:
+        with blocked(site.standby.proxy.inbound):
+            eventually("doctor and what-if object", ask_tools, (True, True))
+        eventually("they object after the repair", ask_tools, (False, False))
+    expect("responses", set(responses), {(200, "eu")})

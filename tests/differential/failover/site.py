@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 from differential.checks import call, eventually
-from differential.mesh import Mesh, Proxy, Service, fetch_page
+from differential.mesh import Mesh, Proxy, Service, fetch_page, run_program
 from differential.servers import BackgroundServer
 
 Response = tuple[int, str]
@@ -90,6 +90,17 @@ def load(port: int, per_second: int = 20, path: str = "/") -> Iterator[list[Resp
         finally:
             stop.set()
             repeating.result()
+
+
+@contextmanager
+def blocked(port: int) -> Iterator[None]:
+    """Resets all connections to a port of the run's network namespace."""
+    table, rule = f"table inet port{port}", f"tcp dport {port} reject with tcp reset"
+    run_program("nft", f"{table} {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
+    try:
+        yield
+    finally:
+        run_program("nft", f"delete {table}")
 
 
 def wait_for_more(responses: list[Response], count: int) -> list[Response]:

@@ -11,6 +11,7 @@ from differential.mesh import require_tools
 GROUPS: Groups[Site] = {
     "default": {
         "command": drills.check_command,
+        "firewall": reports.check_firewall_behind_gateway,
         "proof": drills.check_proof,
         "members": drills.check_members,
         "usual-404": drills.check_usual_404,
@@ -35,5 +36,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    require_tools("curl", "haproxy")
+    require_tools("curl", "haproxy", "nft")
     return run_checks(args, GROUPS, Site)

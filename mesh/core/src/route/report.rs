@@ -23,6 +23,8 @@ pub enum EndpointCondition {
     ErrorsEverywhere,
     /// Its tier has a confirmed symptom but keeps its traffic, because no other tier does better or there is none.
     Degraded(DegradedCause),
+    /// Its tier gets no requests now, and the connections that would be ready for a failover cannot be opened.
+    StandbyUnreachable,
 }
 
 impl EndpointCondition {
@@ -31,13 +33,13 @@ impl EndpointCondition {
     pub fn is_avoided(self) -> bool {
         match self {
             Self::Ejected(_) | Self::Diverted(_) => true,
-            Self::ErrorsEverywhere | Self::Degraded(_) => false,
+            Self::ErrorsEverywhere | Self::Degraded(_) | Self::StandbyUnreachable => false,
         }
     }
 }
 
 /// The wire names of the conditions. Never change one.
-const CONDITION_NAMES: [(EndpointCondition, &str); 13] = [
+const CONDITION_NAMES: [(EndpointCondition, &str); 14] = [
     (EndpointCondition::Ejected(FailureKind::Connect), "ejected-connect"),
     (EndpointCondition::Ejected(FailureKind::Lost), "ejected-lost"),
     (EndpointCondition::Ejected(FailureKind::Errors), "ejected-errors"),
@@ -54,6 +56,7 @@ const CONDITION_NAMES: [(EndpointCondition, &str); 13] = [
     (EndpointCondition::Degraded(DegradedCause::Errors), "degraded-errors"),
     (EndpointCondition::Degraded(DegradedCause::Slow), "degraded-slow"),
     (EndpointCondition::Degraded(DegradedCause::Stalled), "degraded-stalled"),
+    (EndpointCondition::StandbyUnreachable, "standby-unreachable"),
 ];
 
 /// One proxy's report, by endpoint or gateway ID. `None` means ejected for a cause that is not reported.

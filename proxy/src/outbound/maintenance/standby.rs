@@ -1,12 +1,14 @@
 //! Keeps connections open to where a route would fail over: one per thread to the next tier, and one to the next region
 //! if that is another tier. Sends no request on them, and only uses tiers that the route may use.
+//!
+//! They also test the path to the standby all the time: its load balancer, its gateway, and mutual TLS with its proxies.
 
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
 };
 
-use mesh::route::RouteTarget;
+use mesh::{model::EndpointId, route::RouteTarget};
 
 use crate::outbound::{
     routing::{route::OutboundRoute, state::OutboundState},
@@ -16,8 +18,10 @@ use crate::outbound::{
     },
 };
 
-/// After failures, up to this many rounds of maintenance pass between attempts: about a minute.
-const BACKOFF_ROUNDS_MAX: u32 = 12;
+/// After failures, up to this many rounds of maintenance pass between attempts: few, so that a repair soon shows.
+const BACKOFF_ROUNDS_MAX: u32 = 2;
+/// A larger tier is unreachable once this many of its endpoints have failed in a row.
+const ENDPOINTS_TRIED: usize = 3;
 
 /// The attempts to connect to one tier since it last had its connections.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,6 +48,8 @@ impl WarmingBackoff {
 pub(crate) struct StandbyConnections {
     /// For the next tier and the next region.
     backoffs: HashMap<(RouteTarget, usize), WarmingBackoff>,
+    /// The endpoints of the tiers that accept no connection.
+    pub(super) unreachable: Vec<EndpointId>,
 }
 
 impl StandbyConnections {
@@ -54,6 +60,7 @@ impl StandbyConnections {
         used: &[Arc<OutboundRoute>],
     ) -> HashSet<*const EndpointPool> {
         let (mut warm, previous) = (HashSet::new(), std::mem::take(&mut self.backoffs));
+        self.unreachable.clear();
         if !shared.settings.load().warm_failover {
             return warm;
         }
@@ -72,6 +79,10 @@ impl StandbyConnections {
                 let endpoint = pick_standby_endpoint(&tiers[at], turn);
                 warm.extend(endpoint.pools.iter().map(Arc::as_ptr));
                 let is_connected = endpoint.pools.iter().all(|pool| pool.open_count() > 0);
+                if !is_connected && is_unreachable(&tiers[at], backoff.attempts) {
+                    self.unreachable
+                        .extend(tiers[at].iter().map(|it| it.upstream.endpoint.id.clone()));
+                }
                 if is_connected || backoff.is_due() {
                     warm_endpoint(shared, endpoint);
                 }
@@ -82,6 +93,15 @@ impl StandbyConnections {
         }
         warm
     }
+}
+
+/// One failed attempt is not enough, because a restart can cause it.
+fn is_unreachable(tier: &[&RouteEndpoint], attempts: u32) -> bool {
+    let needed = tier.len().min(ENDPOINTS_TRIED);
+    let failed = tier
+        .iter()
+        .filter(|it| it.pools.iter().all(|pool| pool.has_warming_failed()));
+    attempts as usize >= needed.max(2) && failed.count() >= needed
 }
 
 /// The endpoints of a tier that could take over traffic now, if there are any.
@@ -136,7 +156,7 @@ mod tests {
     #[test]
     fn failed_attempts_back_off() {
         let mut backoff = WarmingBackoff::default();
-        let due: Vec<_> = (0..40).filter(|_| backoff.is_due()).collect();
-        assert_eq!(due, [0, 1, 3, 7, 15, 27, 39]);
+        let due: Vec<_> = (0..8).filter(|_| backoff.is_due()).collect();
+        assert_eq!(due, [0, 1, 3, 5, 7]);
     }
 }

@@ -35,6 +35,7 @@ struct PendingDials {
     count: usize,
     /// Whether a standby or spare connection is being opened. No request waits for it.
     is_warming: bool,
+    has_warming_failed: bool,
     spare_backoff: SpareDialBackoff,
 }
 
@@ -138,6 +139,11 @@ impl EndpointPool {
         }
     }
 
+    /// Whether it has no connection, and the last attempt to open one ahead has failed.
+    pub(crate) fn has_warming_failed(&self) -> bool {
+        self.open_count() == 0 && self.dials.lock().has_warming_failed
+    }
+
     fn replace_if_aged(
         self: &Arc<Self>,
         pool: &Arc<ConnectionPoolContext>,
@@ -166,7 +172,7 @@ impl EndpointPool {
                 replaced.retire();
             } else {
                 let mut dials = endpoint_pool.dials.lock();
-                dials.is_warming = false;
+                (dials.is_warming, dials.has_warming_failed) = (false, opened.is_err());
                 match opened {
                     Ok(_) => dials.spare_backoff.record_success(),
                     Err(_) => dials.spare_backoff.record_failure(pool.dialer.health.started.elapsed()),

@@ -7,6 +7,7 @@ mod dns;
 mod findings;
 mod reach;
 mod removed_peers;
+mod standbys;
 
 use std::{sync::Arc, time::Duration};
 

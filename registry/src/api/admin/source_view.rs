@@ -49,7 +49,7 @@ impl EjectionCounts {
                 }
                 Some(EndpointCondition::Degraded(cause)) if is_report_only => {
                     format!(
-                        "degraded ({}): {proxies} would try other endpoints, but evidence.mode is report",
+                        "degraded ({}): {proxies} would try any other tier, but evidence.mode is report",
                         cause.as_str()
                     )
                 }
@@ -58,6 +58,9 @@ impl EjectionCounts {
                         "kept in use by {proxies}: degraded ({}), but no tier does better",
                         cause.as_str()
                     )
+                }
+                Some(EndpointCondition::StandbyUnreachable) => {
+                    format!("standby, but {proxies} cannot connect to its tier")
                 }
                 _ => format!("ejected by {proxies}"),
             }

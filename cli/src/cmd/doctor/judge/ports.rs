@@ -20,6 +20,7 @@ pub(super) fn check_ports(case: &DiagnosisContext<'_>, findings: &mut DoctorChec
     case.add_node_findings("catalog-public", findings);
     case.add_node_findings("address-lost", findings);
     case.add_node_findings("capture-lost", findings);
+    case.add_node_findings("standby-unreachable", findings);
     let mut unreachable = BTreeMap::new();
     for (from, reach) in case.failed_probes() {
         let name = match reach.fault.as_str() {

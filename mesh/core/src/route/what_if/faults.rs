@@ -20,7 +20,7 @@ impl ObservedFaults {
     pub fn add_report(&mut self, entries: impl IntoIterator<Item = String>) {
         for (id, condition) in decode_health_report(entries) {
             let fault = match condition {
-                None => FailureKind::Connect,
+                None | Some(EndpointCondition::StandbyUnreachable) => FailureKind::Connect,
                 Some(EndpointCondition::Ejected(fault)) => fault,
                 Some(EndpointCondition::Diverted(DegradedCause::Errors)) => FailureKind::ErrorRate,
                 Some(EndpointCondition::Diverted(DegradedCause::Stalled)) => FailureKind::Stalled,

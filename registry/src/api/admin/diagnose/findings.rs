@@ -12,6 +12,10 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
     findings.extend(crate::operations::monitor::oidc_keys::list_oidc_findings(state));
     findings.extend(super::removed_peers::list_leftovers(state, view));
     findings.extend(context.lost_clients.list_findings());
+    findings.extend(super::standbys::list_unreachable_standbys(
+        state,
+        context.replica.ejections().list(),
+    ));
     findings.extend(context.history.list_findings());
     if config.serves_http_catalog && !config.listen.http.ip().is_loopback() && state.tenants().next().is_some() {
         findings.push(NodeFinding {
