@@ -6,6 +6,7 @@ mod chain;
 mod context;
 mod edge;
 mod export;
+mod first_response;
 mod load;
 mod log;
 mod observe;
@@ -61,6 +62,7 @@ pub use self::settings::TelemetryConfig;
 pub(crate) use self::{
     chain::ServedGuest,
     edge::EdgeMetrics,
+    first_response::AcceptedConnection,
     load::InboundLoadCounter,
     observe::{CountingBody, DrillClose, ObservedResponder, ResponseSummary},
     overdue::{StreamGauges, render_service_gauges},

@@ -19,6 +19,7 @@ use mesh::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
+    sync::mpsc,
     time::Sleep,
 };
 use tokio_rustls::TlsStream;
@@ -60,9 +61,19 @@ impl TunnelStatus {
 /// A connection with unacknowledged data is checked at least this often per silence limit, so that a stall is reported
 /// long before the connection fails.
 const CHECKS_PER_LIMIT: u32 = 8;
+/// Only a bulk transfer has more reads and writes without a pause.
+const ACTIVITY_BACKLOG: usize = 32;
 
 /// Called with `true` when a stream's data goes unacknowledged, and with `false` when it flows again.
 type StallObserver = Box<dyn FnMut(bool) + Send + Sync>;
+
+/// A read or write at the client's end of a tunnel.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TunnelActivity {
+    ServerSent,
+    ServerClosed,
+    ClientSent,
+}
 
 /// A stream to another proxy or an endpoint that fails once the other end has been silent for its limit. An idle stream has no
 /// timer: TCP keepalive watches it.
@@ -81,6 +92,7 @@ pub(crate) struct TunnelStream {
     status: Option<Arc<ConnectionStatus>>,
     on_stall: Option<StallObserver>,
     is_stalled: bool,
+    on_activity: Option<mpsc::Sender<TunnelActivity>>,
 }
 
 impl TunnelStream {
@@ -99,6 +111,7 @@ impl TunnelStream {
             status: None,
             on_stall: None,
             is_stalled: false,
+            on_activity: None,
         };
         limit.enable_keepalive(stream.io.tcp());
         // The end of the handshake may be unacknowledged.
@@ -114,6 +127,18 @@ impl TunnelStream {
     /// Calls `observer` whenever the path stalls (`true`) or recovers (`false`).
     pub(crate) fn observe_stalls(&mut self, observer: impl FnMut(bool) + Send + Sync + 'static) {
         self.on_stall = Some(Box::new(observer));
+    }
+
+    /// Reports all activity until the receiver is dropped or falls behind. The channel closes when the stream is shut down or dropped.
+    pub(crate) fn watch_activity(&mut self) -> mpsc::Receiver<TunnelActivity> {
+        let (sender, receiver) = mpsc::channel(ACTIVITY_BACKLOG);
+        self.on_activity = Some(sender);
+        receiver
+    }
+
+    fn record_activity(&mut self, activity: TunnelActivity) {
+        self.stalled_for = Duration::ZERO;
+        self.on_activity.take_if(|sender| sender.try_send(activity).is_err());
     }
 
     /// Whether the server's first byte is a [`TunnelStatus`]. Proxies of earlier releases send none.
@@ -178,8 +203,12 @@ impl AsyncRead for TunnelStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_path(cx)?;
+        let room = into.remaining();
         let read = ready!(Pin::new(&mut this.io).poll_read(cx, into));
-        this.stalled_for = Duration::ZERO;
+        this.record_activity(match into.remaining() < room {
+            true => TunnelActivity::ServerSent,
+            false => TunnelActivity::ServerClosed,
+        });
         Poll::Ready(read)
     }
 }
@@ -198,7 +227,7 @@ impl AsyncWrite for TunnelStream {
         this.start_checks();
         this.check_path(cx)?;
         let written = ready!(Pin::new(&mut this.io).poll_write_vectored(cx, parts));
-        this.stalled_for = Duration::ZERO;
+        this.record_activity(TunnelActivity::ClientSent);
         Poll::Ready(written)
     }
 
@@ -216,6 +245,7 @@ impl AsyncWrite for TunnelStream {
         let this = self.get_mut();
         this.start_checks();
         this.check_path(cx)?;
+        this.on_activity = None;
         ready!(Pin::new(&mut this.io).poll_shutdown(cx))?;
         // The data is complete, so the kernel must deliver the rest even if this process exits.
         deliver_on_close(this.io.tcp());

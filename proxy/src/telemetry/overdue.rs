@@ -122,7 +122,7 @@ impl WaitingMonitor {
             ),
             (
                 "isthmus_outbound_overdue_requests",
-                "requests that have waited much longer than usual, and TCP connections whose path has stalled",
+                "requests that have waited much longer than usual, and TCP connections that are stalled or unanswered",
             ),
         ];
         render_service_gauges(gauges, &totals, text);

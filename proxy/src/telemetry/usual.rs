@@ -2,6 +2,7 @@
 //! wait before its cancellation is a failure. Requests use only atomics.
 
 use std::{
+    collections::BTreeMap,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
@@ -29,6 +30,8 @@ pub(super) struct UsualResponses {
     latencies: Mutex<LatencyHistory>,
     abandoned_after_ms: AtomicU64,
     overdue_after_ms: AtomicU64,
+    /// Whether each TCP port responds or only receives, once a connection has shown that.
+    pub(super) port_responds: Mutex<BTreeMap<u16, bool>>,
 }
 
 impl Default for UsualResponses {
@@ -38,6 +41,7 @@ impl Default for UsualResponses {
             latencies: Mutex::default(),
             abandoned_after_ms: AtomicU64::new(ABANDONED_MIN.as_millis() as u64),
             overdue_after_ms: AtomicU64::new(u64::MAX),
+            port_responds: Mutex::default(),
         }
     }
 }

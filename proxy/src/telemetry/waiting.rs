@@ -94,6 +94,17 @@ impl WaitingTable {
         }
     }
 
+    /// Tracks a TCP connection until the guard is dropped.
+    pub(super) fn begin_connection(&self, edge: &EdgeMetrics) -> WaitingGuard<'_> {
+        let start_ms = self.now().as_millis() as u64 & START_MASK;
+        let mut guard = WaitingGuard::default();
+        guard.slot = self.claim_slot(
+            fastrand::usize(..SHARDS),
+            start_ms | IN_USE | (u64::from(edge.id) << EDGE_SHIFT),
+        );
+        guard
+    }
+
     pub(super) fn record_failure(&self) {
         self.failed_at.store(self.now().as_micros() as u64, Ordering::Relaxed);
     }

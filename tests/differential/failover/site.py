@@ -3,7 +3,7 @@
 import http.client
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
@@ -67,10 +67,27 @@ class Site(Mesh):
 
 
 @contextmanager
-def load(port: int, per_second: int = 20, path: str = "/") -> Iterator[list[Response]]:
-    """Calls `pay` however slow it is, and yields the responses so far."""
-    responses: list[Response] = []
+def repeated(action: Callable[[], None], per_second: int) -> Iterator[None]:
+    """Keeps up the rate however slow `action` is, and waits for its last runs."""
     stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.wait(1 / per_second):
+            pool.submit(action)
+
+    with ThreadPoolExecutor(200) as pool:
+        repeating = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stop.set()
+            repeating.result()
+
+
+@contextmanager
+def load(port: int, per_second: int = 20, path: str = "/") -> Iterator[list[Response]]:
+    """Calls `pay`, and yields the responses so far."""
+    responses: list[Response] = []
 
     def send() -> None:
         try:
@@ -78,18 +95,9 @@ def load(port: int, per_second: int = 20, path: str = "/") -> Iterator[list[Resp
         except (OSError, http.client.HTTPException) as error:
             responses.append((0, repr(error)))
 
-    def repeat() -> None:
-        while not stop.wait(1 / per_second):
-            pool.submit(send)
-
-    with ThreadPoolExecutor(200) as pool:
-        repeating = pool.submit(repeat)
-        try:
-            wait_for_more(responses, 2 * per_second)
-            yield responses
-        finally:
-            stop.set()
-            repeating.result()
+    with repeated(send, per_second):
+        wait_for_more(responses, 2 * per_second)
+        yield responses
 
 
 @contextmanager

@@ -4,13 +4,14 @@ import argparse
 from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
-from differential.failover import drills, reports, routing
+from differential.failover import drills, reports, routing, tcp
 from differential.failover.site import Site
 from differential.mesh import require_tools
 
 GROUPS: Groups[Site] = {
     "default": {
         "command": drills.check_command,
+        "tcp-unanswered": tcp.check_unanswered_connections,
         "firewall": reports.check_firewall_behind_gateway,
         "proof": drills.check_proof,
         "members": drills.check_members,

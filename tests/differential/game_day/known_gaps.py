@@ -18,11 +18,6 @@ GAPS = [
         r"doctor-noisy: after \d+ s, (\w+ reports service-degraded: [^;]* get only probes; \w+ serves \d+ %(; |$))+$",
         "after a hang, a client with little traffic takes minutes to return to the recovered region",
     ),
-    Gap(
-        r"pause/.*\.postgres",
-        r"doctor-silent: no finding in any region while these fail: \S+ query \S+$",
-        "a TCP server that accepts connections and never responds counts as healthy",
-    ),
 ]
 
 

@@ -71,9 +71,11 @@ pub(crate) async fn connect_and_relay(
     let Some(mut tunnel) = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await? else {
         return Ok(());
     };
+    let record = connector.record_when_answered(&mut tunnel);
     let (flow, idle) = (&tunnel.endpoint.edge.flow, shared.settings.load().tunnel_idle);
     flow.received.fetch_add(tunnel.early_bytes as u64, Ordering::Relaxed);
-    let ended = relay_streams(&mut *client, &mut tunnel.stream, idle, flow).await;
+    let relay = Box::pin(relay_streams(&mut *client, tunnel.stream, idle, flow));
+    let (ended, ()) = tokio::join!(relay, record);
     debug!(?ended, target = route.label, "tunnel ended");
     Ok(())
 }

@@ -53,7 +53,9 @@ pub(crate) async fn serve_service_connect(
         OutboundRequestError::ResponseAborted(reason)
     })?;
     let mut tunnel = tunnel.ok_or(OutboundRequestError::ClientDisconnected)?;
-    relay_connect(&local.shared, &mut tunnel.stream, client, respond).await
+    let record = connector.record_when_answered(&mut tunnel);
+    let relay = Box::pin(relay_connect(&local.shared, tunnel.stream, client, respond));
+    tokio::join!(relay, record).0
 }
 
 /// Responds 200 to a CONNECT and relays between the client and the connected upstream.

@@ -63,6 +63,7 @@ async fn open_tunnel(local: &OutboundWorker, gateway: &ServiceName) -> Result<Di
     let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
     let tunnel = connector.confirm_tunnel(tunnel, &mut SilentClient).await?;
     let tunnel = tunnel.expect("a silent client does not disconnect");
+    connector.record_result(Ok(()));
     Ok(DirectConnection {
         io: new_direct_stream(tunnel.stream),
         flow: Arc::clone(&local.shared.telemetry.external_host_metrics(true).flow),

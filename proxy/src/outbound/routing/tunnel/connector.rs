@@ -32,6 +32,7 @@ use crate::{
             health::InFlightGuard,
         },
     },
+    telemetry::AcceptedConnection,
 };
 
 /// A tunnel to one endpoint. Counts as load on it until dropped.
@@ -109,7 +110,8 @@ impl<'a> TunnelConnector<'a> {
     }
 
     /// Forwards the client's first bytes until an application accepts the connection, and moves to another endpoint if
-    /// one does not. Returns `None` if the client disconnects. Counts the result in the traffic report.
+    /// one does not. Returns `None` if the client disconnects. Counts a failure in the traffic report; the caller counts
+    /// an accepted connection.
     pub(crate) async fn confirm_tunnel(
         &mut self,
         tunnel: EndpointTunnel,
@@ -117,7 +119,7 @@ impl<'a> TunnelConnector<'a> {
     ) -> Result<Option<EndpointTunnel>, OutboundError> {
         let confirmed = self.wait_until_accepted(tunnel, client).await;
         self.record_result(match &confirmed {
-            Ok(Some(_)) => Ok(()),
+            Ok(Some(_)) => return confirmed,
             Ok(None) => Err(Reason::ClientLeft),
             Err(_) if self.is_denied => Err(Reason::AccessDenied),
             Err(error) => Err(error.reason()),
@@ -130,6 +132,17 @@ impl<'a> TunnelConnector<'a> {
         let last = self.attempts.sequence.tried.last();
         let edge = last.map_or(&self.route.no_endpoint_edge, |endpoint| &endpoint.edge);
         edge.record_connect_result(result, self.shared.health.started.elapsed().saturating_sub(self.began));
+    }
+
+    /// Counts an accepted connection once its server has responded. Run it beside a relay that owns the stream.
+    pub(crate) fn record_when_answered(&self, tunnel: &mut EndpointTunnel) -> impl Future<Output = ()> + use<'a> {
+        self.shared.telemetry.record_first_response(AcceptedConnection {
+            edge: Arc::clone(&tunnel.endpoint.edge),
+            port: self.route.target.port,
+            connect_time: self.shared.health.started.elapsed().saturating_sub(self.began),
+            has_sent: tunnel.early_bytes > 0,
+            activity: tunnel.stream.watch_activity(),
+        })
     }
 
     async fn wait_until_accepted(
