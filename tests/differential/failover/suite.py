@@ -4,7 +4,7 @@ import argparse
 from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
-from differential.failover import drills, reports, routing, tcp
+from differential.failover import deployments, drills, reports, routing, starvation, tcp
 from differential.failover.site import Site
 from differential.mesh import require_tools
 
@@ -29,6 +29,8 @@ GROUPS: Groups[Site] = {
         "crash-three": partial(routing.check_crashing_request, at_home=3),
     },
     "more": {"idle-service": drills.check_idle_service, "fault": drills.check_fault_without_standby},
+    "starvation": {f"starved-pair-{it}": partial(starvation.check_starved_pair, gateways=it) for it in (1, 2)},
+    "deployments": {f"deployment-{it}": partial(deployments.check_deployment, seed=it) for it in range(30)},
 }
 
 
