@@ -3,8 +3,7 @@
 import contextlib
 import os
 import signal
-import threading
-import time
+import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -46,19 +45,16 @@ def pause(site: Deployment, program: Program) -> Steps:
 
 def starve(site: Deployment, program: Program) -> Steps:
     """It runs for a fifth of each second. Nothing has died, so nothing may fail."""
-    pids, is_over = site.units[program].find_processes(), threading.Event()
-
-    def throttle() -> None:
-        while not is_over.wait(0.2):
-            send_signal(pids, signal.SIGSTOP)
-            time.sleep(0.8)
+    pids = site.units[program].find_processes()
+    # Not in a thread: whenever this interpreter stalled, the program would stay stopped.
+    loop = 'while sleep 0.2; do kill -STOP "$@"; sleep 0.8; kill -CONT "$@"; done'
+    with subprocess.Popen(["sh", "-c", loop, "sh", *map(str, pids)], stderr=subprocess.DEVNULL) as throttle:
+        try:
+            yield None
+        finally:
+            throttle.kill()
+            throttle.wait()
             send_signal(pids, signal.SIGCONT)
-
-    threading.Thread(target=throttle, daemon=True).start()
-    try:
-        yield None
-    finally:
-        is_over.set()
 
 
 def restart(site: Deployment, program: Program) -> Steps:
