@@ -18,10 +18,11 @@ const ENDPOINTS: usize = 20;
 /// Memory limit for the catalog view: an idle proxy already uses about 15 MB of its 25 MB budget.
 const BYTES_MAX: usize = 6 << 20;
 
+/// Without the pages of the program itself, which the kernel maps in amounts that depend on its cache.
 fn resident_bytes() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
-    let pages: usize = text.split(' ').nth(1).unwrap().parse().unwrap();
-    pages * 4096
+    let [resident, shared] = [1, 2].map(|at| text.split(' ').nth(at).unwrap().parse::<usize>().unwrap());
+    (resident - shared) * 4096
 }
 
 fn build_service_name(at: usize) -> String {

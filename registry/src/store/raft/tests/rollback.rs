@@ -3,7 +3,13 @@
 use std::{fs, process::Command};
 
 use super::world::{RaftTestCluster, allocate_node_id, eventually, next_node_id};
-use crate::store::catalog::CatalogCommand;
+use crate::store::{
+    catalog::CatalogCommand,
+    raft::{
+        storage::{HintFile, ReplicaStorage},
+        witness::HeldEntries,
+    },
+};
 
 async fn copy_disk(world: &mut RaftTestCluster, id: u64) {
     world.stop(id).await;
@@ -59,8 +65,9 @@ async fn node_that_lost_a_write_does_not_elect_one_that_missed_it() {
     copy_disk(&mut world, 3).await;
     allocate_node_id(&world.replica(1)).await;
     let after_copy = world.replica(1).linearize().await.unwrap().0;
-    eventually("node 2 has seen node 3 advance", || {
-        let held = world.replica(2).core().build_report().held;
+    let files = ReplicaStorage::directory(world.node_data_dir(2)).files;
+    eventually("node 2 has stored that node 3 advanced", || {
+        let held: HeldEntries = HintFile::open(&*files, "members-held").unwrap().read()?;
         (held.get(&3)?.index >= after_copy).then_some(())
     })
     .await;
