@@ -41,17 +41,18 @@ def check_starved_sidecar(site: Site) -> None:
     expect("executions", site.standby.requests, len(responses))
 
 
-def check_evidence_switched_off(site: Site, mode: str) -> None:
+def check_evidence_switched_off(site: Site, **evidence: object) -> None:
     site.start(at_home=2)
     with load(site.client.outbound) as responses:
         for replica in site.home:
             replica.status = 500
         eventually("the last responses", lambda: set(responses[-40:]), {(200, "us")})
 
-        site.apply("eu", [build_object("isthmus.dev/v1", "FailoverPolicy", "pay", {"evidence": {"mode": mode}})])
+        site.apply("eu", [build_object("isthmus.dev/v1", "FailoverPolicy", "pay", {"evidence": evidence})])
         wait_for_more(responses, 60)
         expect("responses", set(wait_for_more(responses, 60)), {(500, "eu")})
-        eventually("the report", lambda: "would try" in site.cli("eu", "why", "pay.shop"), mode == "report")
+        is_reported = evidence.get("mode") == "report"
+        eventually("the report", lambda: "would try" in site.cli("eu", "why", "pay.shop"), is_reported)
 
         for replica in site.home:
             site.kill(replica.proxy)
