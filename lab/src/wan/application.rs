@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use super::{
-    behavior::{Behavior, Execution, FAILING_PATH, Hang, MAIN_PATH, REPORT_PATH, Reply, Workers},
+    behavior::{Behavior, Execution, FAILING_PATH, Hang, MAIN_PATH, REPORT_PATH, RESTART_TIME, Reply, Workers},
     client::{CALL_HEADER, EMPTY_GRPC_MESSAGE, LoadClient, REPLICA_HEADER},
     load::PlannedCall,
     namespace::NetworkNamespace,
@@ -58,6 +58,7 @@ struct ApplicationState {
     scope: TaskScope,
     workers: Workers,
     arrivals: Vec<Instant>,
+    crashed_at: Option<Instant>,
 }
 
 impl Application {
@@ -94,8 +95,25 @@ impl Application {
 
     /// Closes the listener and all connections, as the end of a process does.
     pub(super) fn stop_listening(&self) {
+        self.state.lock().crashed_at = None;
         let scope = std::mem::take(&mut self.state.lock().scope);
         scope.abort_all();
+    }
+
+    fn crash(&self) {
+        self.stop_listening();
+        let mut state = self.state.lock();
+        (state.workers, state.crashed_at) = (Workers::default(), Some(clock::now()));
+    }
+
+    /// Returns `true` once, when it is time to listen again after a crash.
+    pub(super) fn take_restart(&self) -> bool {
+        let crashed_at = &mut self.state.lock().crashed_at;
+        crashed_at.take_if(|at| at.elapsed() >= RESTART_TIME).is_some()
+    }
+
+    pub(super) fn behavior(&self) -> Behavior {
+        *self.behavior.borrow()
     }
 
     pub(super) fn set_behavior(&self, behavior: Behavior) {
@@ -235,7 +253,11 @@ impl Application {
         let mut changes = self.behavior.subscribe();
         // The sender lives as long as `self`.
         let _ = changes.wait_for(|behavior| !behavior.hangs(&execution)).await;
-        let behavior = *self.behavior.borrow();
+        let behavior = self.behavior();
+        if behavior.crashes(&execution) {
+            self.crash();
+            return std::future::pending().await;
+        }
         let (end, reply) = self
             .state
             .lock()

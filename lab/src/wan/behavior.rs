@@ -12,6 +12,9 @@ const LONG_POLL: Duration = Duration::from_secs(8);
 const WARM_REQUESTS: usize = 50;
 const CACHE_TIME: Duration = Duration::from_secs(20);
 
+/// How long a crashed application is away.
+pub(super) const RESTART_TIME: Duration = Duration::from_secs(1);
+
 /// Which requests wait until the behavior changes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Hang {
@@ -54,6 +57,10 @@ pub(super) struct Behavior {
     pub(super) not_found_share: f64,
     /// The further delay while its cache is cold, which it is until it has had [`WARM_REQUESTS`] within [`CACHE_TIME`].
     pub(super) cold_delay_ms: u64,
+    /// The share of requests that crash every replica which handles them.
+    pub(super) crash_share: f64,
+    /// Its proxy is stopped for the first of these milliseconds in each period of the second.
+    pub(super) proxy_pause_ms: (u64, u64),
     pub(super) hang: Hang,
     pub(super) long_poll_share: f64,
     /// The share of requests that get a response at once, without a worker.
@@ -97,6 +104,8 @@ impl Behavior {
         grpc_status: 14,
         not_found_share: 0.0,
         cold_delay_ms: 0,
+        crash_share: 0.0,
+        proxy_pause_ms: (0, 1),
         hang: Hang::Nothing,
         long_poll_share: 0.0,
         cached_share: 0.0,
@@ -112,6 +121,22 @@ impl Behavior {
             Hang::Reports => execution.path == REPORT_PATH,
             Hang::Share(share) => execution.draw(0) < share,
         }
+    }
+
+    pub(super) fn crashes(&self, execution: &Execution) -> bool {
+        Execution {
+            number: 0,
+            ..*execution
+        }
+        .draw(6)
+            < self.crash_share
+    }
+
+    /// How much longer its proxy is stopped, this long after the start of the warm-up.
+    pub(super) fn pause_left(&self, now: Duration) -> Option<Duration> {
+        let (pause, period) = self.proxy_pause_ms;
+        let left = pause.saturating_sub(now.as_millis() as u64 % period);
+        (left > 0).then(|| Duration::from_millis(left))
     }
 
     /// The requests per second that its workers serve.

@@ -40,6 +40,9 @@ pub fn generate_scenario(seed: u32) -> anyhow::Result<Scenario> {
     }
     if seed > FIXED_SEED_MAX && scenario.relays == 0 {
         generate_refusals(&mut scenario, random);
+        if !scenario.events.is_empty() {
+            generate_complication(&mut scenario, random);
+        }
     }
     describe_and_judge(scenario)
 }
@@ -138,15 +141,62 @@ fn generate_refusals(scenario: &mut Scenario, random: &mut Rng) {
     let statuses = pick(random, &[(401, 16), (403, 7), (404, 5)]);
     let is_broken = Region::ALL.map(|region| scenario.clients.iter().all(|it| it.region != region) && random.bool());
 
-    let changed = scenario.events.iter_mut().filter_map(|(_, event)| match event {
-        Event::Behave(Replicas::In(region) | Replicas::First(_, region), behavior) => Some((*region, behavior)),
-        _ => None,
-    });
-    for (region, behavior) in Region::ALL.into_iter().zip(&mut scenario.behaviors).chain(changed) {
+    for (region, behavior) in all_behaviors(scenario) {
         behavior.not_found_share = not_found_share;
         if is_broken[region.index()] {
             (behavior.error_share, (behavior.http_status, behavior.grpc_status)) = (1.0, statuses);
         }
+    }
+}
+
+/// Those at the start, then those of the events.
+fn all_behaviors(scenario: &mut Scenario) -> impl Iterator<Item = (Region, &mut Behavior)> {
+    let changed = scenario.events.iter_mut().filter_map(|(_, event)| match event {
+        Event::Behave(Replicas::In(region) | Replicas::First(_, region), behavior) => Some((*region, behavior)),
+        _ => None,
+    });
+    Region::ALL.into_iter().zip(&mut scenario.behaviors).chain(changed)
+}
+
+/// Adds one of these to half of the scenarios: a standby whose policy denies guests, caches that are cold after a change and
+/// in a standby, requests that crash a replica, slow or paused proxies in one region, or TCP.
+fn generate_complication(scenario: &mut Scenario, random: &mut Rng) {
+    let is_idle = Region::ALL.map(|region| scenario.clients.iter().all(|it| it.region != region));
+    let delay_ms = scenario.behaviors[0].delay_ms;
+    match random.u8(..10) {
+        0 => scenario.denies_guests[Region::Us.index()] = true,
+        1 => {
+            for (at, (region, behavior)) in all_behaviors(scenario).enumerate() {
+                let is_cold = at >= Region::ALL.len() || is_idle[region.index()];
+                behavior.cold_delay_ms = u64::from(is_cold) * delay_ms;
+            }
+        }
+        2 => {
+            let rate: f64 = scenario.clients.iter().map(|it| it.rate).sum();
+            let share = 1.0 / (rate * f64::from(PHASE_SECONDS));
+            all_behaviors(scenario).for_each(|(_, it)| it.crash_share = share);
+        }
+        3 => {
+            let (paused, pause) = (
+                pick(random, &[Region::Eu, Region::Us]),
+                pick(random, &[(60, 100), (700, 4_000)]),
+            );
+            all_behaviors(scenario)
+                .filter(|(region, _)| *region == paused)
+                .for_each(|(_, it)| it.proxy_pause_ms = pause);
+        }
+        4 => {
+            // A connection has neither a path nor a response in two parts.
+            scenario.protocol = Protocol::Tcp;
+            scenario
+                .clients
+                .iter_mut()
+                .for_each(|it| (it.report_share, it.bursts) = (0.0, None));
+            all_behaviors(scenario)
+                .filter(|(_, it)| it.hang == Hang::Body)
+                .for_each(|(_, it)| it.hang = Hang::Everything);
+        }
+        _ => {}
     }
 }
 

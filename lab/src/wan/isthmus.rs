@@ -112,7 +112,7 @@ impl IsthmusDeployment<'_> {
                 self.run_cli(region, &["peer", "same-mesh", one.name(), other.name()])
                     .await?;
             }
-            if self.scenario.has_policy {
+            if self.scenario.has_policy || self.scenario.denies_guests[region.index()] {
                 let file = self.write("policy.json", &authorization_policy().to_string())?;
                 self.run_cli(region, &["apply", "--file", &file]).await?;
             }

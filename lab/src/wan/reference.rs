@@ -135,7 +135,10 @@ fn best_split(scenario: &Scenario, second: u32, fill: f64) -> FixedSplit {
     pairs.sort_by_key(|(from, to)| from.round_trip(*to));
     let mut weights: [Vec<(Replica, f64)>; 3] = Default::default();
     for equals in replicas.chunk_by_mut(|one, other| one.1.0 == other.1.0) {
-        for (from, to) in &pairs {
+        for (from, to) in pairs
+            .iter()
+            .filter(|(from, to)| from == to || !scenario.denies_guests[to.index()])
+        {
             let room: f64 = equals.iter().filter(|it| it.0.region == *to).map(|it| it.1.1).sum();
             let taken = demands[from.index()].min(room);
             for (replica, (_, left)) in equals.iter_mut().filter(|it| it.0.region == *to && taken > 1e-9) {

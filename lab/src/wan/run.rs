@@ -164,16 +164,40 @@ impl ScenarioRun<'_> {
         let fresh = Application::new(replica, protocol, behavior, executions, next_hop, self.tasks.clone());
         // A restarted replica keeps its count of requests.
         let application = Arc::clone(self.applications.lock().entry(replica).or_insert(fresh));
-        let address = match self.proxy {
-            ProxyUnderTest::Isthmus(_) | ProxyUnderTest::Mixed(_) => machine.loopback(),
-            ProxyUnderTest::Envoy(_) => machine.address(),
-        };
-        let address = SocketAddr::from((address, APPLICATION_PORT));
-        application.listen(namespace, address)?;
+        self.listen(replica, &application)?;
         if let Some(isthmus) = self.isthmus() {
             isthmus.start_replica(replica).await?;
         }
         Ok(())
+    }
+
+    fn listen(&self, replica: Replica, application: &Arc<Application>) -> std::io::Result<()> {
+        let address = match self.proxy {
+            ProxyUnderTest::Isthmus(_) | ProxyUnderTest::Mixed(_) => replica.machine().loopback(),
+            ProxyUnderTest::Envoy(_) => replica.machine().address(),
+        };
+        application.listen(
+            self.network.namespace(replica.region),
+            (address, APPLICATION_PORT).into(),
+        )
+    }
+
+    /// Restarts crashed applications, and stops and continues their proxies as their behaviors say.
+    async fn supervise_replicas(&self) -> anyhow::Result<std::convert::Infallible> {
+        let (began, mut paused) = (clock::now(), BTreeMap::new());
+        loop {
+            for (replica, application) in self.select(Replicas::All) {
+                if application.take_restart() {
+                    self.listen(replica, &application)?;
+                }
+                let is_paused = application.behavior().pause_left(began.elapsed()).is_some();
+                if paused.insert(replica, is_paused).unwrap_or(false) != is_paused {
+                    let signal = if is_paused { Signal::STOP } else { Signal::CONT };
+                    self.processes.signal(&replica.to_string(), signal)?;
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
 
     async fn start_client(&self, index: usize) -> anyhow::Result<LoadClient> {
@@ -228,7 +252,12 @@ impl ScenarioRun<'_> {
         let end = origin + seconds(self.scenario.seconds);
         let runs = clients.iter().enumerate();
         let runs = runs.map(|(at, client)| client.run(self.scenario.plan_calls(at), origin, end));
-        let load = async { anyhow::Ok(join_all(runs).await) };
+        let load = async {
+            tokio::select! {
+                samples = join_all(runs) => Ok(samples),
+                Err(error) = self.supervise_replicas() => Err(error),
+            }
+        };
         let (mut samples, (), outputs) = try_join3(load, self.apply_events(origin), self.operate(origin)).await?;
         for sample in samples.iter_mut().flatten() {
             sample.executions = self.executions.lock().get(&sample.call).copied().unwrap_or(0);

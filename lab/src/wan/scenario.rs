@@ -93,6 +93,8 @@ pub struct Scenario {
     pub(super) rule: Option<RoutingRule>,
     /// All regions have an AuthorizationPolicy that allows only the default client's `cluster.local` principal.
     pub(super) has_policy: bool,
+    /// Only these regions have it, so they deny the clients of the others.
+    pub(super) denies_guests: [bool; 3],
     /// All regions are declared the same mesh.
     pub(super) same_mesh: bool,
     pub(super) clients: Vec<ClientSpec>,
@@ -121,6 +123,7 @@ impl Scenario {
             declared_capacity: [0; 3],
             rule: None,
             has_policy: false,
+            denies_guests: [false; 3],
             same_mesh: false,
             clients: vec![ClientSpec::DEFAULT],
             events: Vec::new(),

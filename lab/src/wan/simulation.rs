@@ -23,7 +23,7 @@ use super::{
     load::PlannedCall,
     recording::Recording,
     scenario::{Event, Scenario},
-    topology::{Protocol, Region, Replica},
+    topology::{Region, Replica},
 };
 
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ enum Step {
 /// Runs a scenario in the simulation.
 ///
 /// # Errors
-/// Fails if the scenario needs something that is not simulated: TCP, rules, policies, impaired links or an operator.
+/// Fails if the scenario needs something that is not simulated: rules, policies, impaired links or an operator.
 pub fn simulate_scenario(scenario: &Scenario) -> anyhow::Result<Recording> {
     simulate(scenario, Routing::Isthmus)
 }
@@ -86,8 +86,10 @@ impl Scenario {
         let is_simulated =
             |event: &Event| matches!(event, Event::Behave(..) | Event::StopListening(_) | Event::Rate(_));
         self.events.iter().all(|(_, event)| is_simulated(event))
-            && self.clients.iter().all(|client| !client.is_direct)
-            && self.protocol != Protocol::Tcp
+            && self
+                .clients
+                .iter()
+                .all(|client| !client.is_direct && client.long_lived_connections.is_none())
             && self.rule.is_none()
             && !self.has_policy
             && self.declared_capacity == [0; 3]
@@ -186,6 +188,19 @@ impl<'a> World<'a> {
     }
 
     fn handle(&mut self, step: Step) {
+        if let Step::Arrive { attempt }
+        | Step::QueueTimeout { attempt }
+        | Step::Cancel { attempt }
+        | Step::Processed { attempt, .. } = step
+            && let Some(left) = self.servers[self.attempts[attempt].server]
+                .behavior
+                .pause_left(self.now)
+        {
+            // They keep their order.
+            let into_millisecond = Duration::from_nanos((self.now.subsec_nanos() % 1_000_000).into());
+            return self.schedule(left - into_millisecond, step);
+        }
+
         match step {
             Step::Change(event) => self.apply_event(event),
             Step::Tick { proxy } => self.tick(proxy),
@@ -206,7 +221,7 @@ impl<'a> World<'a> {
     fn tick(&mut self, at: usize) {
         let proxy = &mut self.proxies[at];
         let pool = self.pools.entry((proxy.region.index(), proxy.hop)).or_default();
-        let is_listening = |server: usize| self.servers[server].is_listening;
+        let is_listening = |server: usize| self.now >= self.servers[server].down_until;
         proxy.tick(&self.views[proxy.region.index()], pool, is_listening, self.now);
         self.move_stalled_reads(at);
         if self.seconds() < self.recording.end + 5.0 {

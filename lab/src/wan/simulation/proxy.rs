@@ -193,15 +193,16 @@ impl ClientProxy {
         *self.stats[at].is_stalled.lock() && timeout().is_some_and(|timeout| self.now >= ticket.began + timeout)
     }
 
+    /// A TCP connection has no kind, and is not sampled.
     pub(super) fn begin_attempt(
         &mut self,
         at: usize,
-        kind: RequestKind,
+        kind: Option<RequestKind>,
         is_queued: bool,
         now: Duration,
     ) -> AttemptTicket {
         let upstream = &mut self.upstreams[at];
-        let sample = (now >= upstream.sample_due).then(|| {
+        let sample = kind.filter(|_| now >= upstream.sample_due).map(|kind| {
             upstream.sample_due = upstream.sample_due.max(now.saturating_sub(SAMPLE_BURST)) + SAMPLE_INTERVAL;
             let mut sample = upstream.window.begin_kind(kind, now);
             if is_queued {

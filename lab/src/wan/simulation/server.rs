@@ -1,5 +1,7 @@
 //! The server's side of a simulated request: the proxy's real gate in front of an application or a relay.
 
+use std::time::Duration;
+
 use mesh::{
     quota::gate::{Admission, AdmissionGate, CallerClass, GateDecision, HOLD_MAX},
     route::outcome::AttemptOutcome,
@@ -11,15 +13,15 @@ use super::{
     request::{Response, Stage, kind_of},
 };
 use crate::wan::{
-    behavior::{Behavior, Execution, Hang, Reply, Workers},
+    behavior::{Behavior, Execution, Hang, RESTART_TIME, Reply, Workers},
     scenario::Event,
     topology::{Protocol, Replica},
 };
 
 pub(super) struct Server {
     pub(super) replica: Replica,
-    pub(super) is_listening: bool,
-    behavior: Behavior,
+    pub(super) down_until: Duration,
+    pub(super) behavior: Behavior,
     gate: AdmissionGate<usize>,
     workers: Workers,
     /// The attempts that wait for the behavior to change, before and after their response headers.
@@ -34,7 +36,7 @@ impl Server {
     pub(super) fn new(replica: Replica, behavior: Behavior, relay_proxy: Option<usize>) -> Self {
         Self {
             replica,
-            is_listening: true,
+            down_until: Duration::ZERO,
             behavior: if relay_proxy.is_some() {
                 Behavior::HEALTHY
             } else {
@@ -48,6 +50,12 @@ impl Server {
             relayed: None,
         }
     }
+
+    fn finish(&mut self, admission: Option<Admission>, outcome: AttemptOutcome, now: Duration) {
+        if let Some(admission) = admission {
+            self.gate.finish(admission, outcome, now);
+        }
+    }
 }
 
 impl World<'_> {
@@ -55,7 +63,9 @@ impl World<'_> {
         for at in 0..self.servers.len() {
             let server = &mut self.servers[at];
             match event {
-                Event::StopListening(replicas) if replicas.contains(server.replica) => server.is_listening = false,
+                Event::StopListening(replicas) if replicas.contains(server.replica) => {
+                    server.down_until = Duration::MAX
+                }
                 Event::Behave(replicas, behavior) if replicas.contains(server.replica) => {
                     server.behavior = behavior;
                     let (hung, bodies) = (
@@ -76,10 +86,17 @@ impl World<'_> {
     pub(super) fn arrive(&mut self, index: usize) {
         let attempt = self.attempts[index];
         let server = &mut self.servers[attempt.server];
-        if !server.is_listening {
-            return self.return_unprocessed(index, Reason::ApplicationDown);
-        }
         let call = &self.calls[attempt.call];
+        let region = server.replica.region;
+        if self.scenario.denies_guests[region.index()] && self.proxies[call.proxy].region != region {
+            return self.respond_locally(index, Reason::AccessDenied);
+        }
+        if self.now < server.down_until {
+            return self.respond_locally(index, Reason::ApplicationDown);
+        }
+        if self.scenario.protocol == Protocol::Tcp {
+            return self.admit(index, None);
+        }
         let caller = CallerClass {
             is_local: self.proxies[call.proxy].region == server.replica.region && !call.is_guest,
             fallback: attempt.fallback,
@@ -89,12 +106,12 @@ impl World<'_> {
             .gate
             .enter(caller, kind_of(&call.planned), (|| index, has_left), self.now)
         {
-            GateDecision::Admitted(admission) => self.admit(index, admission),
+            GateDecision::Admitted(admission) => self.admit(index, Some(admission)),
             GateDecision::Redirected => {
                 self.calls[attempt.call].redirect = Some(index);
-                self.return_unprocessed(index, Reason::OverCapacity);
+                self.respond_locally(index, Reason::OverCapacity);
             }
-            GateDecision::Shed => self.return_unprocessed(index, Reason::OverCapacity),
+            GateDecision::Shed => self.respond_locally(index, Reason::OverCapacity),
             GateDecision::Queued(hold) => {
                 self.attempts[index].stage = Stage::Queued(self.now, hold);
                 self.schedule(
@@ -108,7 +125,7 @@ impl World<'_> {
     pub(super) fn check_queued(&mut self, index: usize) {
         match self.attempts[index].stage {
             Stage::Queued(since, Some(hold)) if self.now >= since + hold => {
-                self.return_unprocessed(index, Reason::OverCapacity)
+                self.respond_locally(index, Reason::OverCapacity)
             }
             Stage::Queued(..) => {
                 self.admit_waiting(self.attempts[index].server);
@@ -121,7 +138,7 @@ impl World<'_> {
     fn admit_waiting(&mut self, server: usize) {
         while let Some((index, admission)) = self.servers[server].gate.admit_next(self.now) {
             match self.attempts[index].stage {
-                Stage::Queued(..) => self.admit(index, admission),
+                Stage::Queued(..) => self.admit(index, Some(admission)),
                 _ => self.servers[server]
                     .gate
                     .finish(admission, AttemptOutcome::Ignored, self.now),
@@ -129,7 +146,7 @@ impl World<'_> {
         }
     }
 
-    fn admit(&mut self, index: usize, admission: Admission) {
+    fn admit(&mut self, index: usize, admission: Option<Admission>) {
         let (server, planned) = (
             self.attempts[index].server,
             self.calls[self.attempts[index].call].planned,
@@ -159,8 +176,28 @@ impl World<'_> {
         if server.behavior.hangs(&execution) {
             server.hung.push((attempt, execution));
         } else if matches!(self.attempts[attempt].stage, Stage::Admitted(..)) {
+            if server.behavior.crashes(&execution) {
+                return self.crash(self.attempts[attempt].server);
+            }
             let (end, reply) = server.workers.start(&server.behavior, &execution, self.now);
             self.schedule(end - self.now, Step::Processed { attempt, reply });
+        }
+    }
+
+    /// Breaks off everything that the application has, and returns what waits for it.
+    fn crash(&mut self, at: usize) {
+        let server = &mut self.servers[at];
+        (server.down_until, server.workers) = (server.down_until.max(self.now + RESTART_TIME), Workers::default());
+        for index in 0..self.attempts.len() {
+            match self.attempts[index].stage {
+                _ if self.attempts[index].server != at => {}
+                Stage::Admitted(admission, _) => {
+                    self.servers[at].finish(admission, AttemptOutcome::Failed, self.now);
+                    self.respond_locally(index, Reason::ApplicationBrokeOff);
+                }
+                Stage::Queued(..) => self.respond_locally(index, Reason::ApplicationDown),
+                Stage::Sent | Stage::Ended => {}
+            }
         }
     }
 
@@ -181,7 +218,7 @@ impl World<'_> {
             reason: None,
         };
         let server = &mut self.servers[attempt.server];
-        server.gate.finish(
+        server.finish(
             admission,
             if is_final {
                 AttemptOutcome::Failed
@@ -215,11 +252,11 @@ impl World<'_> {
         self.schedule(self.attempts[attempt].delay, Step::Respond { attempt, response });
     }
 
-    fn return_unprocessed(&mut self, attempt: usize, reason: Reason) {
+    fn respond_locally(&mut self, attempt: usize, reason: Reason) {
         self.attempts[attempt].stage = Stage::Ended;
         let response = Response {
             result: RequestResult {
-                status: 503,
+                status: if reason.is_denial() { 403 } else { 503 },
                 grpc: None,
                 reason: Some(reason),
             },
@@ -231,14 +268,14 @@ impl World<'_> {
 
     pub(super) fn cancel(&mut self, index: usize) {
         let attempt = self.attempts[index];
-        let gate = &mut self.servers[attempt.server].gate;
+        let server = &mut self.servers[attempt.server];
         match std::mem::replace(&mut self.attempts[index].stage, Stage::Ended) {
             Stage::Admitted(admission, relayed) => {
-                gate.finish(admission, AttemptOutcome::Abandoned, self.now);
+                server.finish(admission, AttemptOutcome::Abandoned, self.now);
                 relayed.into_iter().for_each(|call| self.abandon_call(call));
                 self.admit_waiting(attempt.server);
             }
-            Stage::Queued(since, None) => gate.record_gave_up(self.now - since, self.now),
+            Stage::Queued(since, None) => server.gate.record_gave_up(self.now - since, self.now),
             Stage::Sent | Stage::Queued(..) | Stage::Ended => {}
         }
     }
