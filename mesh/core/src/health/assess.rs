@@ -15,6 +15,7 @@ use crate::traffic::RequestStats;
 #[must_use]
 pub fn assess_service(mut evidence: ServiceEvidence) -> pb::ServiceHealth {
     evidence.extend_window_if_quiet();
+    evidence.fail_unusual_client_errors();
     let assessment = ServiceAssessment::new(&evidence);
     let (problems, total) = (assessment.list_problems(), &assessment.total);
     let outcomes = total.outcomes();

@@ -52,6 +52,22 @@ pub struct RegionEvidence {
 }
 
 impl ServiceEvidence {
+    /// Counts as failed the client errors of other regions that exceed those of the clients' own. If that region has the
+    /// service but responds to nothing, they count where no request is served.
+    pub(super) fn fail_unusual_client_errors(&mut self) {
+        let own = self.regions.get(&self.own_region).filter(|it| it.is_origin);
+        let Some(usual) = own.map(|it| it.local.clone()) else {
+            return;
+        };
+        for (_, region) in self.regions.iter_mut().filter(|(name, _)| **name != self.own_region) {
+            let part = match usual.outcomes().succeeded {
+                0 => (region.local.served() == 0).then_some(1.0),
+                _ => region.local.excess_client_errors(std::iter::once(&usual)),
+            };
+            region.local.fail_client_errors(part.unwrap_or(0.0));
+        }
+    }
+
     /// Adds the earlier requests to the recent ones if those are too few to judge. Recent requests that all succeeded
     /// stand alone, so that a problem clears soon.
     pub(super) fn extend_window_if_quiet(&mut self) {

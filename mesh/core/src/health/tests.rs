@@ -18,6 +18,8 @@ enum Fact {
     /// This many requests succeeded, and took this many milliseconds.
     Served(u32, u64),
     Failed(u32, &'static str),
+    /// This many of those served were 4xx responses.
+    ClientErrors(u32),
     FailedEarlier(u32),
     FailedForPeers(u32),
     Waiting(u32),
@@ -67,6 +69,7 @@ fn build_evidence(facts: &[(&str, Fact)]) -> ServiceEvidence {
         match *fact {
             Served(count, ms) => region.local.times.add_to_bucket(bucket_index(ms * 1_000), count),
             Failed(count, reason) => fail(&mut region.local, count, reason),
+            ClientErrors(count) => region.local.client_errors = count,
             FailedEarlier(count) => fail(&mut region.earlier, count, "500"),
             FailedForPeers(count) => fail(&mut region.remote, count, "500"),
             Waiting(count) => region.local.waiting.overdue = count,
@@ -212,4 +215,22 @@ fn service_is_dormant_only_without_endpoints_and_requests() {
     assert!(check(("eu", GONE)));
     assert!(!check(("eu", Endpoints(0, 1))));
     assert!(!check(("", Failed(1, "unreachable"))));
+}
+
+#[test]
+fn client_errors_are_failures_only_where_they_are_unusual() {
+    let success = |facts: &[(&str, Fact)]| assess_service(build_evidence(facts)).success_percent;
+    let (some, only) = (ClientErrors(300), ClientErrors(1_000));
+    assert_eq!(success(&[("eu", ALL), ("us", REMOTE), ("us", only)]), Some(50.0));
+    assert_eq!(success(&[("eu", GONE), ("us", REMOTE), ("us", only)]), Some(0.0));
+    assert_eq!(success(&[("eu", GONE), ("us", REMOTE), ("us", some)]), Some(100.0));
+    assert_eq!(
+        success(&[("eu", ALL), ("eu", some), ("us", REMOTE), ("us", some)]),
+        Some(100.0)
+    );
+    assert_eq!(success(&[("eu", ALL), ("eu", only)]), Some(100.0));
+    assert_eq!(
+        success(&[("eu", NeverDefined), ("us", REMOTE), ("us", only)]),
+        Some(100.0)
+    );
 }
