@@ -180,9 +180,12 @@ impl RegionForecaster<'_> {
     fn add_access_checks(&mut self, service: &ServiceName, client: &ClientDemand, placement: &Placement) {
         let own = &client.source.locality.region;
         for region in placement.shares.keys().chain(&placement.order) {
-            // A region that serves the caller admits it. In the caller's own, other endpoints may take over.
+            // A region that gets most of the caller's requests admits it. A few may be trials, or older than a policy.
+            let most = client.current_rps.values().sum::<f64>() / 2.0;
+            let is_serving = client.current_rps.get(region.as_str()).is_some_and(|rps| *rps >= most);
+            // In the caller's own, other endpoints may take over.
             let has_other_endpoints = region == own && own.as_str() == self.inputs.scenario.scope.region;
-            if has_other_endpoints || !client.current_rps.contains_key(region.as_str()) {
+            if has_other_endpoints || !is_serving {
                 self.checks.insert(AccessCheck {
                     region: region.clone(),
                     service: service.clone(),
