@@ -320,15 +320,15 @@ class Mesh:
         settings = {"workload": {"id": f"{region}-{name}", "namespace": namespace, "service_account": account}}
         return self._start_agent("ingress", region, name, namespace, account, settings, extra_toml)
 
-    def start_egress_gateway(self, region: str, namespace: str, extra_toml: str) -> Daemon:
+    def start_egress_gateway(self, region: str, namespace: str, extra_toml: str, suffix: str = "") -> Daemon:
         """Starts a replica of `egress-gateway.<namespace>`, and waits until it is ready."""
         name = "egress-gateway"
         settings = {
-            "workload": {"id": f"{region}-{name}", "namespace": namespace, "service_account": name},
+            "workload": {"id": f"{region}-{name}{suffix}", "namespace": namespace, "service_account": name},
             "outbound": {"listen": f"127.0.0.1:{allocate_port()}"},
             "inbound": {"listen": f"127.0.0.1:{allocate_port()}"},
         }
-        return self._start_agent(name, region, name, namespace, name, settings, extra_toml)
+        return self._start_agent(name, region, name + suffix, namespace, name, settings, extra_toml)
 
     def capture(self, proxy: Proxy, user: int) -> None:
         """Redirects a user's connections to a proxy that has `outbound.capture`, replacing earlier rules."""

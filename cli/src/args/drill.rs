@@ -65,7 +65,7 @@ pub(crate) enum DrillKind {
     },
     /// Take one of this region's gateways out of use
     Gateway {
-        /// The gateway's ID in `isthmus status`
+        /// The gateway's ID in `isthmus status`, or the `workload.id` of an ingress or egress gateway
         id: String,
         /// Also close the open connections through it
         #[arg(long)]

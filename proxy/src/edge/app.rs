@@ -110,7 +110,7 @@ async fn start_components(
     let state = Arc::new(build_edge_state(&config, runtime, &health));
     let runtime = &state.runtime;
     persist_maintenance(runtime, &config.proxy.data_dir);
-    health.follow(&state);
+    health.follow(&state, &config.proxy.workload.id);
     let open_ports = Arc::clone(&health.open_ports);
     let (protected, demand) = (Arc::clone(&state), &config.proxy.outbound.demand);
     let updater = GatewayUpdater::new(runtime.demand.clone(), demand, move |gateway| {

@@ -10,7 +10,7 @@ use arc_swap::ArcSwap;
 use axum::{Router, http::StatusCode, routing::any};
 use mesh::{
     edge::EdgeListener,
-    model::{Timestamp, View},
+    model::{Timestamp, View, WorkloadId},
     runtime::{Readiness, clock},
 };
 
@@ -27,12 +27,12 @@ pub(super) struct EdgeHealth {
     pub(super) open_ports: OpenPorts,
     pub(super) is_draining: Arc<AtomicBool>,
     /// Unset until the ingress has an identity.
-    started: Arc<OnceLock<Arc<EdgeState>>>,
+    started: Arc<OnceLock<(Arc<EdgeState>, WorkloadId)>>,
 }
 
 impl EdgeHealth {
-    pub(super) fn follow(&self, state: &Arc<EdgeState>) {
-        self.started.get_or_init(|| Arc::clone(state));
+    pub(super) fn follow(&self, state: &Arc<EdgeState>, id: &WorkloadId) {
+        self.started.get_or_init(|| (Arc::clone(state), id.clone()));
     }
 
     pub(super) fn build_drain_signal(&self) -> DrainSignal {
@@ -45,7 +45,7 @@ impl EdgeHealth {
         let listeners = self
             .started
             .get()
-            .map(|state| self.check_listeners(state, clock::wall()));
+            .map(|(state, _)| self.check_listeners(state, clock::wall()));
         let broken = listeners.into_iter().flatten().filter(|(_, can_serve)| !can_serve);
         broken
             .map(|(name, _)| format!("the port and certificate of {name}"))
@@ -71,7 +71,7 @@ impl EdgeHealth {
     }
 
     fn find_failure(&self, now: Timestamp) -> Option<&'static str> {
-        let Some(state) = self.started.get() else {
+        let Some((state, id)) = self.started.get() else {
             return Some("starting");
         };
         let failure = find_health_failure(
@@ -84,6 +84,12 @@ impl EdgeHealth {
             now,
         );
         let failure = failure.or(state.runtime.usage.maintenance.borrow().then_some("maintenance"));
+        let failure = failure.or(state
+            .runtime
+            .views
+            .load()
+            .is_ingress_out(id.as_str(), now)
+            .then_some("evacuated"));
         // Backends refuse an ingress whose own certificate is expired or revoked.
         (!state.runtime.identity.is_usable(now))
             .then_some("no identity")

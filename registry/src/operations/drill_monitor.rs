@@ -3,6 +3,7 @@
 
 mod checkpoint;
 mod collect;
+mod edge_gateway;
 mod measurements;
 mod placement;
 mod series;
@@ -35,6 +36,7 @@ use proto::{
 pub(crate) use self::collect::serve_peer_query;
 use self::{
     collect::SharedServices,
+    edge_gateway::EdgeGatewayTally,
     tally::{DrillTally, REPORT_INTERVAL_MS, count_crossed, evacuation_scope, injected_fault, link_cut, since_start},
 };
 use crate::{node::context::NodeContext, store::catalog::CatalogState};
@@ -161,6 +163,7 @@ impl DrillMonitor {
             .list(&context.views.load(), context.now(), &context.traffic);
         guards.extend(objectives.iter().map(DrillGuard::from));
         self.guards = Some(guards);
+        self.tally.edge_gateway = EdgeGatewayTally::new(&context.replica.state(), run);
         if let Some(scope) = evacuation_scope(run) {
             let state = context.replica.state();
             let ready = state.all_endpoints().filter(|it| it.state == EndpointState::Ready);
@@ -272,6 +275,8 @@ impl DrillMonitor {
                 injected: faults.fold(0, u64::saturating_add),
                 service: fault.service,
             }
+        } else if let Some(edge) = &tally.edge_gateway {
+            edge.evidence(tally.horizon_ms(run))
         } else if spec.gateway.is_some() {
             let crossed = tally.iter_sources().map(|(region, source)| {
                 count_crossed(region, &source.total.traffic, |[_, server]| server == run.origin)

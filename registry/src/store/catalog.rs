@@ -13,6 +13,7 @@ pub mod digest;
 mod digest_update;
 mod direct;
 mod drill_run;
+mod edge_gateway;
 mod effects;
 mod endpoint_counts;
 mod entry;

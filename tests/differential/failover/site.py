@@ -35,10 +35,10 @@ class Replica(BackgroundServer):
 
     proxy: Proxy
 
-    def __init__(self, region: str) -> None:
+    def __init__(self, region: str, host: str = "127.0.0.1") -> None:
         self.region, self.status, self.delay = region, 200, 0.0
         self.requests, self.has_crashed = 0, False
-        super().__init__(ReplicaHandler)
+        super().__init__(ReplicaHandler, host)
 
 
 class Site(Mesh):

@@ -58,6 +58,14 @@ pub enum EffectEvidence {
         /// Successful requests that entered this region from another. Those that leave it use the peer's gateways.
         crossed: u64,
     },
+    #[doc(hidden)]
+    EdgeGatewayOutage {
+        gateway: String,
+        /// Whether it still got traffic at the end. `None` if it did not report then.
+        is_in_use: Option<bool>,
+        /// The requests or connections that its other replicas have taken since its last one.
+        taken: u64,
+    },
     LinkCut {
         peer: String,
         /// The link was up before the drill, went down, and stayed down.
@@ -114,6 +122,13 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
     let judgment = match &evidence.effect {
         EffectEvidence::Evacuation(steps) => evidence.streams.or_reopened(judge_evacuation(steps, stats), stats),
         EffectEvidence::GatewayOutage { crossed } => judge_gateway_outage(*crossed, stats),
+        EffectEvidence::EdgeGatewayOutage {
+            gateway,
+            is_in_use,
+            taken,
+        } => evidence
+            .streams
+            .or_reopened(judge_edge_outage(gateway, *is_in_use, *taken, stats), stats),
         EffectEvidence::LinkCut { peer, was_cut, leaked } => judge_link_cut(peer, *was_cut, *leaked, stats),
         EffectEvidence::Fault { service, injected } => judge_fault(service, *injected, evidence),
     };
@@ -276,6 +291,33 @@ fn judge_gateway_outage(crossed: u64, stats: &StatsByService) -> DrillJudgment {
     let requests = describe_requests(stats.values());
     let text = format!("{crossed} requests came from other regions without the gateway, and {requests}");
     build_judgment(SUCCEEDED, "", text)
+}
+
+fn judge_edge_outage(gateway: &str, is_in_use: Option<bool>, taken: u64, stats: &StatsByService) -> DrillJudgment {
+    match is_in_use {
+        None => build_judgment(
+            INCONCLUSIVE,
+            "no-measurements",
+            format!("not measured: {gateway} sent no reports"),
+        ),
+        Some(true) => {
+            let advice = "the load balancer of an ingress must check /healthz, and proxies must be up to date";
+            build_judgment(
+                FAILED,
+                "not-moved",
+                format!("{gateway} still got traffic at the end; {advice}"),
+            )
+        }
+        Some(false) if taken < REQUESTS_MIN => build_too_few(taken, "calls passed its other replicas in this region"),
+        Some(false) => {
+            let requests = describe_requests(stats.values());
+            build_judgment(
+                SUCCEEDED,
+                "",
+                format!("{taken} calls passed other replicas without {gateway}, and {requests}"),
+            )
+        }
+    }
 }
 
 fn judge_link_cut(peer: &str, was_cut: bool, leaked: u64, stats: &StatsByService) -> DrillJudgment {

@@ -70,7 +70,10 @@ impl View {
             DrillAction::Evacuate { scope, percent, .. } if scope.contains(endpoint) => Some(*percent),
             _ => None,
         });
-        let largest = of_region.map(|it| it.percent).chain(of_scope).max();
+        let outages = self
+            .gateway_outages(endpoint.id.as_str(), &endpoint.locality.region, now)
+            .map(|_| 100);
+        let largest = of_region.map(|it| it.percent).chain(of_scope).chain(outages).max();
         largest.unwrap_or(0).min(100)
     }
 
@@ -87,22 +90,37 @@ impl View {
     /// Whether a drill has taken a gateway out of use. Only the gateway's own region can do that.
     #[must_use]
     pub fn is_gateway_out(&self, gateway: &Gateway, now: Timestamp) -> bool {
-        self.gateway_outages(gateway, now).next().is_some()
+        self.gateway_outages(gateway.id.as_str(), &gateway.region, now)
+            .next()
+            .is_some()
+    }
+
+    /// The same for an ingress of this region.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_ingress_out(&self, workload: &str, now: Timestamp) -> bool {
+        self.region()
+            .is_some_and(|own| self.gateway_outages(workload, own, now).next().is_some())
     }
 
     /// Whether a drill has taken a gateway out of use, and also closes the connections through it.
     #[must_use]
     pub fn is_gateway_drained(&self, gateway: &Gateway, now: Timestamp) -> bool {
-        self.gateway_outages(gateway, now).any(|drain| drain)
+        self.gateway_outages(gateway.id.as_str(), &gateway.region, now)
+            .any(|drain| drain)
     }
 
     /// Whether a drill moves all traffic away from an endpoint, and also closes the connections to it.
     #[must_use]
     pub fn is_endpoint_drained(&self, endpoint: &Endpoint, now: Timestamp) -> bool {
-        self.drill_effects(now).any(|(_, effect)| match &effect.action {
-            DrillAction::Evacuate { scope, percent, drain } => *drain && *percent >= 100 && scope.contains(endpoint),
-            _ => false,
-        })
+        let mut outages = self.gateway_outages(endpoint.id.as_str(), &endpoint.locality.region, now);
+        outages.any(|drain| drain)
+            || self.drill_effects(now).any(|(_, effect)| match &effect.action {
+                DrillAction::Evacuate { scope, percent, drain } => {
+                    *drain && *percent >= 100 && scope.contains(endpoint)
+                }
+                _ => false,
+            })
     }
 
     /// Iterates over the faults that this region's drills inject.
@@ -125,11 +143,11 @@ impl View {
         self.overrides(now).next().is_some() || self.drill_effects(now).any(|(_, effect)| changes_routes(effect))
     }
 
-    /// Yields `drain` of each outage of a gateway.
-    fn gateway_outages(&self, of: &Gateway, now: Timestamp) -> impl Iterator<Item = bool> {
-        let own = self.drill_effects(now).filter(move |(id, _)| *id.region() == of.region);
+    /// Yields `drain` of each outage of an east-west gateway, an ingress, or the endpoint of an egress gateway.
+    fn gateway_outages(&self, name: &str, region: &RegionId, now: Timestamp) -> impl Iterator<Item = bool> {
+        let own = self.drill_effects(now).filter(move |(id, _)| id.region() == region);
         own.filter_map(move |(_, effect)| match &effect.action {
-            DrillAction::GatewayOutage { gateway, drain } if *gateway == of.id => Some(*drain),
+            DrillAction::GatewayOutage { gateway, drain } if gateway.as_str() == name => Some(*drain),
             _ => None,
         })
     }

@@ -26,7 +26,7 @@ pub(super) struct RegisteredIngress<'a> {
 pub(super) fn list_ingresses(state: &CatalogState) -> Vec<RegisteredIngress<'_>> {
     let leases = state.workloads().map(|(_, record)| &*record.lease);
     let ingresses = leases.filter_map(|lease| {
-        let selector = GatewaySelector::from_registration(&lease.namespace, &lease.labels)?;
+        let selector = lease.ingress_selector()?;
         Some(RegisteredIngress { lease, selector })
     });
     ingresses.collect()

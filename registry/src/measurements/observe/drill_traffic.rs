@@ -148,6 +148,9 @@ impl DrillTrafficStore {
             if heartbeat.drills.contains(id) {
                 record.add_traffic(&lease.id, &traffic, now);
                 record.add_inbound(lease, &heartbeat.load);
+                if lease.is_edge_gateway() && is_gateway_drill(state, id) {
+                    record.add_edge_gateway(lease, &traffic, &heartbeat.load);
+                }
                 continue;
             }
             let age = now.saturating_duration_since(record.created_at);
@@ -172,6 +175,13 @@ impl DrillTrafficStore {
         let found = records.find(|((origin, id), _)| origin.as_str() == query.origin && *id == query.drill);
         found.map_or_else(DrillTrafficReport::default, |(_, record)| record.report(query, now))
     }
+}
+
+fn is_gateway_drill(state: &CatalogState, id: &str) -> bool {
+    let record = id.parse().ok().and_then(|id| state.drill_run(&id));
+    record
+        .and_then(|it| it.run.decode_report().spec)
+        .is_some_and(|spec| spec.gateway.is_some())
 }
 
 impl DrillCounters {
@@ -216,12 +226,25 @@ impl DrillCounters {
             let Some(load) = loads.iter().find(|load| load.service == service) else {
                 continue;
             };
-            let key = (service, lease.cluster.to_string(), lease.zone.to_string());
             let requests = load.requests.saturating_sub(load.plaintext_requests);
-            let fits = self.total.add_inbound(key.clone(), requests, load.faults_injected)
-                && self.unsent.add_inbound(key, requests, load.faults_injected);
-            self.is_truncated |= !fits;
+            self.add_inbound_row(service, lease, requests, load.faults_injected);
         }
+    }
+
+    /// Counts the requests of an ingress, or the connections of an egress gateway, in a row that is named after the workload.
+    fn add_edge_gateway(&mut self, lease: &WorkloadLease, traffic: &CalleeCounts, loads: &[pb::InboundLoad]) {
+        let requests = match lease.egress_service() {
+            Some(_) => loads.iter().map(|it| it.requests).fold(0, u64::saturating_add),
+            None => traffic.values().map(|it| it.requests()).sum(),
+        };
+        self.add_inbound_row(lease.id.to_string(), lease, requests, 0);
+    }
+
+    fn add_inbound_row(&mut self, name: String, lease: &WorkloadLease, requests: u64, faults: u64) {
+        let key = (name, lease.cluster.to_string(), lease.zone.to_string());
+        let fits =
+            self.total.add_inbound(key.clone(), requests, faults) && self.unsent.add_inbound(key, requests, faults);
+        self.is_truncated |= !fits;
     }
 
     fn report(&mut self, query: &DrillTrafficQuery, now: Instant) -> DrillTrafficReport {

@@ -113,11 +113,22 @@ fn shorten_list(mut names: Vec<String>) -> Vec<String> {
 
 /// Explains why the gateway's cluster would be unreachable without it. Gateways that other drills take out do not count.
 pub(super) fn find_gateway_problem(state: &CatalogState, id: &str) -> Option<String> {
-    let gateway = state.gateways().find(|gateway| gateway.id.as_str() == id)?;
     let is_drilled = |target: String| {
         let mut runs = state.drill_runs();
         runs.any(|(_, record)| record.run.phase.is_active() && record.run.target == target)
     };
+    if let Some(edge) = state.edge_gateway(id) {
+        let mut others = state.other_replicas(edge);
+        let has_other = others.any(|it| {
+            it.state == EndpointState::Ready
+                && !state.is_in_maintenance(&it.id)
+                && !is_drilled(gateway_target(it.id.as_str()))
+        });
+        return (!has_other)
+            .then(|| format!("{id} has no other ready replica in this region; add one, or use --force"));
+    }
+
+    let gateway = state.gateways().find(|gateway| gateway.id.as_str() == id)?;
     let has_other = state.gateways().any(|other| {
         let is_sibling = other.id != gateway.id && other.region == gateway.region && other.cluster == gateway.cluster;
         is_sibling && other.state == EndpointState::Ready && !is_drilled(gateway_target(other.id.as_str()))

@@ -7,6 +7,7 @@ use mesh::{
     model::{ObjectId, OverrideId, RegionId, Timestamp, TrafficOverride},
     rules::{drill::drill_length, drill_effect},
 };
+use proto::admin::v1::DrillSpec;
 
 use super::report::{LEASE, StoredDrill, evacuated_region};
 use crate::store::catalog::{CatalogCommand, CatalogState, FailoverDrill, ObjectChange};
@@ -60,6 +61,16 @@ pub(super) fn remove_effect_command(id: ObjectId, generation: u64) -> CatalogCom
         by: AUTHOR.to_owned(),
         expected: Some(generation),
     }))
+}
+
+/// Clients know an egress gateway only by the ID of its endpoint.
+fn name_egress_endpoint(state: &CatalogState, mut spec: DrillSpec) -> DrillSpec {
+    if let Some(outage) = &mut spec.gateway
+        && let Some(service) = state.edge_gateway(&outage.id).and_then(|it| it.egress_service())
+    {
+        outage.id = service.endpoint.to_string();
+    }
+    spec
 }
 
 /// The commands for one drill, given the catalog that it was read from.
@@ -177,6 +188,7 @@ impl DrillCommands<'_> {
     /// Writes the DrillEffect; `None` if the traffic override is enough.
     fn write_object(&self, expires_at: Timestamp) -> Option<CatalogCommand> {
         let StoredDrill { id, spec, run, .. } = self.drill;
+        let spec = &name_egress_endpoint(self.state, spec.clone());
         let body = drill_effect::build_object(id.as_str(), spec, self.state.region()?, run.percent, expires_at)?;
         Some(CatalogCommand::ChangeObject(Box::new(ObjectChange {
             id: self.object_id()?,

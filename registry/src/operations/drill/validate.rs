@@ -149,13 +149,23 @@ fn validate_link(state: &CatalogState, link: &pb::LinkCut) -> ApiResult<()> {
 
 fn validate_gateway(state: &CatalogState, outage: &pb::GatewayOutage) -> ApiResult<()> {
     let id: GatewayId = check_parsed_field("gateway.id", outage.id.parse())?;
+    if let Some(edge) = state.edge_gateway(&outage.id) {
+        let problem = "does not apply to an ingress, whose connections belong to its load balancer; remove it";
+        return require(
+            !outage.drain || edge.egress_service().is_some(),
+            "gateway.drain",
+            problem,
+        );
+    }
+
     let Some(gateway) = state.gateways().find(|gateway| gateway.id == id) else {
         let known = state.gateways().map(|gateway| gateway.id.to_string());
+        let known = known.chain(state.edge_gateways().map(|it| it.id.to_string()));
         return Err(lookup::not_found_error(
             "gateway",
             id,
             known,
-            "isthmus status lists them",
+            "isthmus status lists them; for an ingress or egress gateway, use its workload.id",
         ));
     };
     let problem = format!("{id} belongs to region {}; run the drill there", gateway.region);

@@ -20,6 +20,7 @@ use proto::{
 };
 
 use super::{
+    edge_gateway::EdgeGatewayTally,
     placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares},
     series::DrillSeries,
     source::{SourceCounters, UNLISTED},
@@ -58,6 +59,7 @@ pub(super) struct DrillTally {
     pub(super) scoped: BTreeSet<String>,
     /// Those of them whose endpoints are called by name, and so stay in use.
     pub(super) with_members: BTreeSet<String>,
+    pub(super) edge_gateway: Option<EdgeGatewayTally>,
     pub(super) steps: Vec<PlacementByService>,
     pub(super) series: DrillSeries,
     pub(super) shift_ms: Option<u64>,
@@ -224,6 +226,14 @@ impl DrillTally {
             self.steps.resize_with(self.steps.len().max(step + 1), BTreeMap::new);
             add_placements(&mut self.steps[step], &placed);
         }
+        // At the end, clients may return before the gateway learns of that.
+        if let Some(edge) = self
+            .edge_gateway
+            .as_mut()
+            .filter(|_| name == run.origin && now_ms < since_start(run, run.ends_at_ms))
+        {
+            edge.add(&new, now_ms);
+        }
         if let Some(cut) = link_cut(run).filter(|cut| cut.data && earliest_ms >= TRANSITION.as_millis() as u64) {
             let is_cut = |ends: [&str; 2]| ends.contains(&run.origin.as_str()) && ends.contains(&cut.peer.as_str());
             // Near the end, some proxies already use the link again.
@@ -292,11 +302,13 @@ impl DrillTally {
     /// The connections to the evacuated endpoints, unless a policy keeps their service there.
     pub(super) fn collect_streams(&self, run: &pb::DrillRun) -> StreamEvidence {
         let mut streams = StreamEvidence::default();
-        let Some(scope) = evacuation_scope(run).filter(|_| step_percents(run).last() == Some(&100)) else {
+        let scope = evacuation_scope(run).or_else(|| self.edge_gateway.as_ref()?.scope.as_ref());
+        let Some(scope) = scope.filter(|_| step_percents(run).last() == Some(&100)) else {
             return streams;
         };
         let evacuation = run.spec.as_ref().and_then(|spec| spec.evacuate.as_ref());
-        streams.drain = evacuation.is_some_and(|evacuation| evacuation.drain);
+        let outage = run.spec.as_ref().and_then(|spec| spec.gateway.as_ref());
+        streams.drain = evacuation.is_some_and(|it| it.drain) || outage.is_some_and(|it| it.drain);
         let pinned = BTreeSet::from_iter(list_pinned(run.prediction.as_ref()));
         for (callee, counts) in self.totals.iter().filter(|(it, _)| *it.region == *scope.region) {
             let service = callee.service.to_string();
