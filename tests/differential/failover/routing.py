@@ -17,7 +17,23 @@ def check_refusing_standby(site: Site, by_policy: bool) -> None:
     with load(site.client.outbound) as responses:
         site.home[0].delay = 0.4
         failed = list_failed(wait_for_more(responses, 300))
-    assert len(failed) <= 12, f"{len(failed)} of 300 requests failed, such as {failed[0]}"
+    assert not failed, f"{len(failed)} of 300 requests failed, such as {failed[0]}"
+
+    with load(site.client.outbound):
+        is_predicted = site.try_cli("eu", "what-if", "--region", "eu", "down").returncode != 0
+        assert is_predicted or not by_policy, "what-if overlooks the policy"
+        site.kill(site.home[0].proxy)
+        eventually("the health without a home", lambda: "failing" in site.try_cli("eu", "why", "pay.shop").stdout)
+
+
+def check_hung_gateway(site: Site) -> None:
+    """The only endpoint stays reachable through a second gateway."""
+    site.start(at_home=0)
+    site.start_gateway("us", "second", "")
+    with load(site.client.outbound) as responses:
+        site.regions["us"].gateway.process.send_signal(signal.SIGSTOP)
+        wait_for_more(responses, 100)
+    expect("failed requests", list_failed(responses), [])
 
 
 def check_crashing_request(site: Site, at_home: int) -> None:

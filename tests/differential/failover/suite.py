@@ -4,13 +4,16 @@ import argparse
 from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
-from differential.failover import deployments, drills, reports, routing, starvation, tcp
+from differential.failover import deployments, drills, edge, reports, routing, starvation, tcp
 from differential.failover.site import Site
 from differential.mesh import require_tools
 
 GROUPS: Groups[Site] = {
     "default": {
         "command": drills.check_command,
+        "ingress": edge.check_ingress_drill,
+        "egress": edge.check_egress_drill,
+        "hung-gateway": routing.check_hung_gateway,
         "tcp-unanswered": tcp.check_unanswered_connections,
         "firewall": reports.check_firewall_behind_gateway,
         "proof": drills.check_proof,

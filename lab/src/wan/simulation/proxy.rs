@@ -321,7 +321,7 @@ impl ClientProxy {
             }
             self.is_plan_stale |= health != HealthState::Up;
         }
-        self.is_plan_stale |= !was_settled || !self.controller.is_settled();
+        self.is_plan_stale |= !was_settled || !self.controller.is_settled() || self.controller.trial_kind().is_some();
         let interval = if self.controller.is_troubled() {
             EARLY_HEARTBEAT_INTERVAL
         } else {

@@ -59,7 +59,10 @@ pub(super) struct Call {
 impl Call {
     fn pick_server(&mut self) -> Option<(usize, Fallback)> {
         let balancer = self.balancer.as_ref().filter(|_| self.sequence.can_retry())?;
-        let endpoint = self.sequence.next_endpoint(balancer)?;
+        let endpoint = match self.tried.is_empty() {
+            true => self.sequence.first_endpoint(balancer, || kind_of(&self.planned))?,
+            false => self.sequence.next_endpoint(balancer)?,
+        };
         let picked = (endpoint.position, self.sequence.fallback(balancer, &endpoint));
         self.sequence.tried.push(endpoint);
         Some(picked)
@@ -243,7 +246,11 @@ impl World<'_> {
             }
         }
         let is_retriable = call.planned.is_get && result.is_gateway_error() && !response.is_final;
-        match result.is_unprocessed() || is_retriable {
+        let is_taken_back = call
+            .balancer
+            .as_ref()
+            .is_some_and(|it| call.sequence.take_back(it, result, call.planned.is_get));
+        match result.is_unprocessed() || is_retriable || is_taken_back {
             true => self.continue_call(attempt.call),
             false => self.end_call(attempt.call),
         }

@@ -8,7 +8,13 @@ mod session_timer;
 pub mod testing;
 mod tier;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 pub use self::{
     attempts::{AttemptFailure, AttemptSequence},
@@ -17,7 +23,13 @@ pub use self::{
     tier::RouteTier,
 };
 use self::{session_timer::SessionTimer, tier::hash_bidder};
-use super::{FailoverPlan, LocalityTier, TierKey, eject::MonotonicTime, pick::AliasTable, rendezvous};
+use super::{
+    FailoverPlan, LocalityTier, TierKey,
+    eject::MonotonicTime,
+    outcome::{OutcomeController, RequestKind},
+    pick::AliasTable,
+    rendezvous,
+};
 
 /// A tier counts as full for a request once this many of its endpoints have been tried.
 const SPILLOVER_ATTEMPTS_PER_TIER: usize = 2;
@@ -36,6 +48,8 @@ pub struct LoadBalancer<E> {
     reserve: Vec<Arc<E>>,
     /// The probability that a request that started in the client's region may be retried in another.
     leave_probability: f64,
+    /// The position of a tier that gets the next request of one kind as a trial, and whether it has got it.
+    trial: Option<(usize, RequestKind, AtomicBool)>,
     /// When hashing by source address, the key of this proxy's own workload.
     pub own_key: Option<u64>,
     /// Set if that workload stays on an earlier endpoint, whatever its key now maps to.
@@ -61,11 +75,43 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
             } else {
                 1.0
             },
+            trial: None,
             own_key: None,
             pinned: None,
             session_timer: None,
             random,
         }
+    }
+
+    /// Sends one request of the kind that `controller` wants tried, unless a drill or a policy limits what the tier may get.
+    pub fn set_trial(&mut self, plan: &FailoverPlan, controller: &OutcomeController) {
+        self.trial = controller.trial_kind().and_then(|(key, kind)| {
+            let at = plan
+                .tiers
+                .iter()
+                .position(|tier| tier.key == *key && tier.keep >= 1.0)?;
+            (self.tiers[at].is_local || self.leave_probability > 0.0).then(|| (at, kind, AtomicBool::new(false)))
+        });
+    }
+
+    fn pick_for_trial(&self, kind: impl FnOnce() -> RequestKind) -> Option<&Arc<E>> {
+        let (at, _, is_sent) = self.trial.as_ref().filter(|it| it.1 == kind())?;
+        let endpoint = self.tiers[*at].choose(None, |it| !it.is_ejected());
+        endpoint.filter(|_| !is_sent.swap(true, Ordering::Relaxed))
+    }
+
+    /// The endpoint in the client's region that would have got a request, had it not gone to `remote` as a trial or a probe.
+    fn pick_instead_of_trial(&self, key: Option<u64>, remote: &E) -> Option<&Arc<E>> {
+        let has_remote = |tier: &&RouteTier<E>| tier.endpoints.iter().any(|it| it.is_same_endpoint(remote));
+        self.tiers
+            .iter()
+            .find(has_remote)
+            .filter(|tier| tier.test_share > 0.0)?;
+        let mut local = self
+            .tiers
+            .iter()
+            .filter(|tier| tier.is_local && tier.diverted.is_none() && !tier.is_evacuated);
+        local.find_map(|tier| tier.choose(key, |it| !it.is_ejected()))
     }
 
     /// Sets the hash key of this proxy's own workload. It stays on the endpoint that `previous` gave it, as long as

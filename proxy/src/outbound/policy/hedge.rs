@@ -41,7 +41,7 @@ pub(crate) async fn send_hedged(
 ) -> HedgeOutcome {
     let send_to = async |endpoint: &Arc<RouteEndpoint>| {
         let (body, discard) = (&mut ReplayBody::new(EmptyBody), &mut CollectedResponse::default());
-        let timeouts = (&mut RequestDeadline::default(), per_try, || true);
+        let timeouts = (&mut RequestDeadline::default(), per_try, Some(|| true));
         request::send_attempt(client, endpoint, Sampling::Hedged, call, body, timeouts, discard).await
     };
     let mut aborted = pin!(poll_fn(|cx| {

@@ -37,7 +37,9 @@ pub(crate) struct RetryLimiter<'a> {
     /// If `None`, only transient failures are retried.
     policy: Option<&'a RouteRetryPolicy>,
     /// Whether the request may be processed twice, because it is idempotent or the policy allows it.
-    pub(crate) is_repeatable: bool,
+    is_repeatable: bool,
+    /// It may also be given up. An idempotent write may not: the application could apply it after the client's next one.
+    pub(crate) is_read: bool,
     is_grpc: bool,
     budget: &'a RetryBudget,
     breaker: Option<&'a CircuitBreaker>,
@@ -55,10 +57,12 @@ impl<'a> RetryLimiter<'a> {
         now: MonotonicTime,
     ) -> Self {
         budget.record_request(now);
-        let is_repeatable = policy.map_or(call.head.method.is_idempotent(), should_retry_reset);
+        let is_repeatable =
+            policy.map_or(call.head.method.is_idempotent(), should_retry_reset) && call.upgrade.is_none();
         Self {
             policy,
-            is_repeatable: is_repeatable && call.upgrade.is_none(),
+            is_repeatable,
+            is_read: is_repeatable && call.head.method.is_safe(),
             is_grpc: call.is_grpc,
             budget,
             breaker,

@@ -220,6 +220,7 @@ impl RouteBuilder {
         }
         if let Some(steering) = cache.steering.get_mut(&target) {
             steering.retain_samplers(&balancer);
+            balancer.set_trial(&plan, &steering.controller);
         }
         Ok(OutboundRoute {
             label: format!("{}:{}", target.service, target.port),

@@ -196,7 +196,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if local.shared.telemetry.serves_guest() {
             call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
         }
-        let mut next = self.attempts.sequence.next_endpoint(&route.balancer);
+        let mut next = self.attempts.sequence.first_endpoint(&route.balancer, || call.kind());
         while let Some(mut endpoint) = next {
             if let Some(trace) = &mut self.trace {
                 if let Some(previous) = self.attempts.sequence.tried.last() {
@@ -296,14 +296,13 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
         }
         let (balancer, has_retry) = (&self.router.route.balancer, self.attempts.sequence.attempts_left() > 1);
-        // A paused server may still respond, which beats an error. Behind a gateway, the fault may be the gateway's.
-        let has_other_gateway = endpoint.upstream.gateways.len() > 1;
-        let should_leave = || has_retry && (has_other_gateway || balancer.has_alternative(endpoint));
-        let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try, should_leave));
+        let has_alternative = has_retry.then_some(|| balancer.has_alternative(endpoint));
+        let (client, timeouts) = (
+            &self.router.local.upstream,
+            (&mut self.deadline, per_try, has_alternative),
+        );
         let sampling = self.attempts.sampling();
-        // A write is not given up, even an idempotent one: the application could still apply it after the client's next write.
-        let is_read = self.limiter.is_repeatable && call.head.method.is_safe();
-        let may_leave = self.body.is_end_stream() && is_read && has_retry;
+        let may_leave = self.body.is_end_stream() && self.limiter.is_read && has_retry;
         tokio::select! {
             biased; // A response wins over a stall.
             result = request::send_attempt(client, endpoint, sampling, call, &mut self.body, timeouts, respond) => result,
@@ -380,10 +379,17 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             self.attempts.sequence.stay_in_region();
         }
         self.attempts.sequence.tried.push(endpoint);
-        let decision = self.limiter.decide(result.as_ref().map(|it| (&it.head, it.result)));
+        let mut decision = self.limiter.decide(result.as_ref().map(|it| (&it.head, it.result)));
         match result {
             Ok(response) => {
                 self.attempts.record_response(&response);
+                if self
+                    .attempts
+                    .sequence
+                    .take_back(&route.balancer, response.result, self.limiter.is_read)
+                {
+                    decision = RetryDecision::Free;
+                }
                 let may_retry =
                     decision != RetryDecision::Stop && self.body.can_replay() && self.attempts.sequence.can_retry();
                 // The response stays as a fallback, but the next attempt needs the rest of the request body.

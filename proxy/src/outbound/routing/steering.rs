@@ -163,6 +163,7 @@ impl RouteSteering {
             self.is_changed = true;
             self.log_shares(&route.label);
         }
+        self.is_changed |= self.controller.trial_kind().is_some();
         self.update_endpoints(route, health, now);
         let is_troubled = self.controller.is_troubled();
         if is_troubled || now >= self.next_sharing {

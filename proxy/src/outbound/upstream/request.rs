@@ -8,6 +8,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use futures_util::{FutureExt, future::BoxFuture};
 use http::{HeaderMap, StatusCode, header::CONTENT_LENGTH, response};
 use mesh::{
     ops::format_error_chain,
@@ -42,6 +43,8 @@ use crate::{
     telemetry::WaitingGuard,
 };
 
+/// A server that was only paused responds on its old connections within this time of accepting a new one.
+const RESUME_TIME: Duration = Duration::from_millis(100);
 /// How often to check whether a new connection supports upgrades.
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -139,14 +142,15 @@ impl UpstreamResponse {
     }
 }
 
-/// Sends a request to one endpoint. `should_leave` decides whether to give up on a connection that has become unresponsive.
+/// Sends a request to one endpoint. A connection that has become unresponsive is given up only for another endpoint or
+/// a connection that works, since a paused server may still respond. `has_alternative` is `None` for the last attempt.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
     endpoint: &RouteEndpoint,
     sampling: Sampling,
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
-    (deadline, per_try, should_leave): (&mut RequestDeadline, Option<Duration>, impl Fn() -> bool),
+    (deadline, per_try, has_alternative): (&mut RequestDeadline, Option<Duration>, Option<impl Fn() -> bool>),
     respond: &mut impl ResponseWriter,
 ) -> Result<UpstreamResponse, AttemptError> {
     let upstream = &endpoint.upstream;
@@ -190,10 +194,20 @@ pub(crate) async fn send_attempt(
         let transport = lease.transport();
         let mut is_uploading = !request.is_end_stream() && sampling != Sampling::Queued;
         let (mut unresponsive, mut has_changed) = (std::pin::pin!(transport.wait_unresponsive()), false);
+        let mut other_path = None;
         let stop = |cx: &mut Context<'_>, request: &ReplayBody<_>, is_uploaded| {
             // Polled only for its wake-up, and never after it has completed.
             has_changed = has_changed || can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
-            if can_fail_over && transport.status().is_unresponsive() && request.can_replay() && should_leave() {
+            if can_fail_over
+                && transport.status().is_unresponsive()
+                && request.can_replay()
+                && let Some(has_alternative) = &has_alternative
+                && (has_alternative()
+                    || other_path
+                        .get_or_insert_with(|| wait_for_other_path(client, endpoint))
+                        .poll_unpin(cx)
+                        .is_ready())
+            {
                 return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
             }
             let is_uploaded = is_uploaded || call.upgrade.is_some();
@@ -245,6 +259,17 @@ pub(crate) async fn send_attempt(
     };
     response.record_headers(client.health(), endpoint, sampling, began);
     Ok(response)
+}
+
+/// Returns once a new connection reaches an endpoint whose old one is unresponsive, as when its gateway has died.
+fn wait_for_other_path<'a>(client: &'a UpstreamClient, endpoint: &'a RouteEndpoint) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        let (pool, upstream) = (&endpoint.pools[client.at], &endpoint.upstream);
+        while pool.acquire(&client.pool, upstream).await.is_err() {
+            tokio::time::sleep(client.pool.dialer.timeout(upstream)).await;
+        }
+        tokio::time::sleep(RESUME_TIME).await;
+    })
 }
 
 /// Classifies a stream error by whether the request may have been processed.

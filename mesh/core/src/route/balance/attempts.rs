@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{BalancedEndpoint, Fallback, LoadBalancer, RetryEndpointExclusion};
 use crate::{
-    route::eject::MonotonicTime,
+    route::{TierKey, eject::MonotonicTime, outcome::RequestKind},
     traffic::{AttemptOutcome, Reason, RequestResult},
 };
 
@@ -53,7 +53,7 @@ pub struct AttemptSequence<E> {
     may_resend: bool,
     /// The first endpoint that shed the request. The request waits there if no other endpoint takes it.
     last_resort: Option<Arc<E>>,
-    /// The endpoint for which a stalled attempt was given up.
+    /// The endpoint for which a stalled or refused attempt was given up.
     alternative: Option<Arc<E>>,
     /// The first application that broke off. The request may have crashed it.
     broken: Option<Arc<E>>,
@@ -151,6 +151,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         let avoid = self.avoidance(balancer, &tried[0], RetryEndpointExclusion::UnresponsiveSince(began));
         let other = balancer.pick(self.key, &tried, avoid);
         self.alternative = other.filter(|other| balancer.is_in_use(other)).cloned();
+        self.offers_spillover |= self.alternative.is_some() && self.is_queued();
         self.alternative.is_some()
     }
 
@@ -195,6 +196,33 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         balancer.pick(self.key, &self.tried, avoid).cloned()
     }
 
+    /// Picks the endpoint for the first attempt of a request.
+    pub fn first_endpoint(&mut self, balancer: &LoadBalancer<E>, kind: impl FnOnce() -> RequestKind) -> Option<Arc<E>> {
+        balancer
+            .pick_for_trial(kind)
+            .cloned()
+            .or_else(|| self.next_endpoint(balancer))
+    }
+
+    /// Takes back a trial, a probe or spillover that another region has refused, because the client's own region would have
+    /// had the request without failover. Returns whether the next attempt goes there.
+    pub fn take_back(&mut self, balancer: &LoadBalancer<E>, result: RequestResult, is_read: bool) -> bool {
+        let is_refused = result.reason == Some(Reason::AccessDenied) || is_read && result.is_client_error();
+        let is_remote = |it: &Arc<E>| matches!(it.standing().tier, TierKey::Peer(_));
+        let Some(remote) = self
+            .tried
+            .last()
+            .filter(|it| is_refused && is_remote(it) && self.attempts_left() > 0)
+        else {
+            return false;
+        };
+
+        let full = self.last_resort.take_if(|it| !it.is_in_region_of(remote));
+        self.offers_spillover &= full.is_none();
+        self.alternative = full.or_else(|| balancer.pick_instead_of_trial(self.key, remote).cloned());
+        self.alternative.is_some()
+    }
+
     /// Picks the endpoint for the next attempt of a request.
     pub fn next_endpoint(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
         let Some(first) = self.tried.first().cloned() else {
@@ -211,11 +239,11 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     }
 
     fn pick_for_retry(&mut self, balancer: &LoadBalancer<E>, first: &Arc<E>) -> Option<Arc<E>> {
-        // Only the attempt at the last resort has to wait there.
-        self.offers_spillover |= self.is_queued();
         if self.alternative.is_some() {
             return self.alternative.take();
         }
+        // Only the attempt at the last resort has to wait there.
+        self.offers_spillover |= self.is_queued();
 
         // A retired connection says nothing about its endpoint, and is no reason to leave the region.
         if self.may_resend

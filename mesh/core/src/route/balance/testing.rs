@@ -83,5 +83,7 @@ pub fn build_balancer(
         RouteTier::new(tier, endpoints.collect(), std::iter::empty(), None, rank, random)
     });
     let reserve = plan.reserve.iter().map(build).collect();
-    Arc::new(LoadBalancer::new(plan, tiers.collect(), reserve, random))
+    let mut balancer = LoadBalancer::new(plan, tiers.collect(), reserve, random);
+    balancer.set_trial(plan, controller);
+    Arc::new(balancer)
 }

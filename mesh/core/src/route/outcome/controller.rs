@@ -206,7 +206,7 @@ impl OutcomeController {
         }
         self.estimate_tiers(rate, UpdateTime { elapsed, now });
         self.steer(rate, pace, UpdateTime { elapsed, now }, &mut events);
-        self.discover_unknown_kinds(rate);
+
         for (kind, wait, ended) in std::mem::take(&mut self.new_waits) {
             self.latencies.learn(kind, wait, ended);
         }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{OutcomeController, OutcomeEvent};
 use crate::route::{
-    RampConfig,
+    RampConfig, TierKey,
     eject::MonotonicTime,
-    outcome::tier::{PlannedTier, UpdateTime},
+    outcome::{RequestKind, tier::UpdateTime},
 };
 
 /// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
@@ -16,9 +16,6 @@ const TRIAL_RATE_MAX: f64 = 20.0;
 const STAND_IN_SHARE: f64 = 0.85;
 /// A smaller share of trial requests is none.
 const TRIAL_SHARE_MIN: f64 = 1e-4;
-/// Requests per second that find out how long a kind takes that has never succeeded, and their largest share.
-const DISCOVERY_RATE: f64 = 4.0;
-const DISCOVERY_SHARE_MAX: f64 = 0.25;
 /// An alternative is compared once it is less likely than this to be better.
 const COMPARED_PROBABILITY: f64 = 0.1;
 /// The fraction of attempts that a full refuge should return. It is then busy, and few requests travel in vain.
@@ -146,32 +143,25 @@ impl OutcomeController {
         }
     }
 
-    /// Sends trial requests while a kind that has never succeeded keeps waiting, until one of them is of that kind.
-    /// Only its response shows whether the kind hangs here, or is slow everywhere.
-    pub(super) fn discover_unknown_kinds(&mut self, rate: f64) {
-        let unknown_kinds = |tier: &PlannedTier| {
-            let endpoints = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
-            endpoints
-                .flat_map(|it| it.judgment.unknown_kinds.clone())
-                .collect::<Vec<_>>()
+    /// A kind that has never succeeded and keeps waiting, and the tier that should try it. Only a response from there shows
+    /// whether the kind hangs here, or is slow everywhere.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trial_kind(&self) -> Option<(&TierKey, RequestKind)> {
+        let unknown_kinds = |at: usize| {
+            let endpoints = self.tiers[at]
+                .0
+                .endpoints
+                .iter()
+                .filter_map(|(id, _)| self.endpoints.get(id));
+            endpoints.flat_map(|it| it.judgment.unknown_kinds.iter().copied())
         };
-        let Some(at) = self.tiers.iter().position(|(tier, _)| tier.share > 0.0) else {
-            return;
-        };
-        let mut suspects = unknown_kinds(&self.tiers[at].0);
-        suspects.retain(|(_, keeps_coming)| *keeps_coming);
-        let Some(other) = self.alternative_positions(at).next().filter(|_| !suspects.is_empty()) else {
-            return;
-        };
-        let tried = unknown_kinds(&self.tiers[other].0);
-        if suspects
-            .iter()
-            .any(|(kind, _)| tried.iter().all(|(known, _)| known != kind))
-        {
-            let steering = &mut self.tiers[other].1.steering;
-            steering.trial_share = steering
-                .trial_share
-                .max((DISCOVERY_RATE / rate).min(DISCOVERY_SHARE_MAX));
-        }
+        let at = self.tiers.iter().position(|(tier, _)| tier.share > 0.0)?;
+        let other = self
+            .alternative_positions(at)
+            .find(|it| self.tiers[*it].1.steering.diverted.is_none())?;
+        let is_untried = |kind| unknown_kinds(other).all(|(tried, _)| tried != kind);
+        let (kind, _) = unknown_kinds(at).find(|(kind, keeps_coming)| *keeps_coming && is_untried(*kind))?;
+        Some((&self.tiers[other].0.key, kind))
     }
 }
