@@ -94,6 +94,10 @@ impl DrillMonitor {
             self.link.came_back |= self.link.went_down && is_up && !is_ending;
             self.link.went_down |= !is_up;
         }
+        self.tally
+            .edge_gateway
+            .iter_mut()
+            .for_each(|it| it.add_replicas(&state));
         let mut peers = Vec::new();
         for peer in state.peers().map(|peer| &peer.record.region) {
             let shared = SharedServices::with_peer(&state, peer);

@@ -314,7 +314,7 @@ fn judge_edge_outage(gateway: &str, is_in_use: Option<bool>, taken: u64, stats: 
             build_judgment(
                 SUCCEEDED,
                 "",
-                format!("{taken} calls passed other replicas without {gateway}, and {requests}"),
+                format!("{taken} new calls passed other replicas without {gateway}, and {requests}"),
             )
         }
     }

@@ -30,7 +30,6 @@ impl EdgeGatewayTally {
         let gateway = state.edge_gateway(&run.spec.as_ref()?.gateway.as_ref()?.id)?;
         Some(Self {
             id: gateway.id.to_string(),
-            others: state.other_replicas(gateway).map(|it| it.id.to_string()).collect(),
             scope: gateway.egress_service().map(|service| pb::EndpointScope {
                 region: run.origin.clone(),
                 service: service.name.to_string(),
@@ -40,15 +39,26 @@ impl EdgeGatewayTally {
         })
     }
 
+    /// Replicas can be replaced during the drill.
+    pub(super) fn add_replicas(&mut self, state: &CatalogState) {
+        let others = state
+            .edge_gateway(&self.id)
+            .into_iter()
+            .flat_map(|it| state.other_replicas(it));
+        self.others.extend(others.map(|it| it.id.to_string()));
+    }
+
     pub(super) fn add(&mut self, new: &RequestTables, now_ms: u64) {
-        for ((name, ..), (requests, _)) in &new.inbound {
-            if *name == self.id {
-                self.heard_at_ms = Some(now_ms);
-                if *requests > 0 {
-                    (self.used_at_ms, self.taken) = (Some(now_ms), 0);
-                }
-            } else if self.others.contains(name) {
-                self.taken = self.taken.saturating_add(*requests);
+        let rows = || new.inbound.iter().map(|((name, ..), (requests, _))| (name, *requests));
+        let of_others = rows().filter(|(name, _)| self.others.contains(*name));
+        self.taken = of_others
+            .map(|(_, requests)| requests)
+            .fold(self.taken, u64::saturating_add);
+
+        if let Some((_, requests)) = rows().find(|(name, _)| **name == self.id) {
+            self.heard_at_ms = Some(now_ms);
+            if requests > 0 {
+                (self.used_at_ms, self.taken) = (Some(now_ms), 0);
             }
         }
     }
