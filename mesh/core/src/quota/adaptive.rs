@@ -23,9 +23,9 @@ const SHORT_QUEUE_TIME: Duration = Duration::from_secs(10);
 /// Random arrivals exceed the limit by this many requests without any overload.
 const CHANCE_REQUESTS: f64 = 3.0;
 /// A constant concurrency says nothing about the workers. So, as in BBR, the limit is raised in one round of responses out
-/// of a few, less often after a timeout. It is lowered rarely, unless there may be far fewer workers.
+/// of a few, less often after a timeout. It is lowered rarely.
 const RAISE_ROUNDS: [u32; 2] = [6, 12];
-const LOWER_ROUNDS: [u32; 2] = [48, 4];
+const LOWER_ROUNDS: u32 = 48;
 const PROBE_FACTOR: f64 = 1.4;
 /// A limit is lifted if it is not reached for this long, or if nothing completes: the requests in flight may be waiting
 /// for one that it holds back. Both take longer with a long queue, up to the maximum.
@@ -47,8 +47,6 @@ pub struct AdmittedCall {
 pub struct AdaptiveLimit {
     pub(super) estimate: ParallelismEstimate,
     sample_due: Duration,
-    /// The concurrency of earlier requests includes a kind that no longer counts.
-    recounted_at: Duration,
     /// The means of the latest responses. The latency is in seconds.
     latency: f64,
     concurrency: f64,
@@ -183,9 +181,7 @@ impl AdaptiveLimit {
             }
         }
 
-        if call.started >= self.recounted_at && self.estimate.record(kind, call.concurrency, latency) {
-            self.recounted_at = now + now.saturating_sub(call.started);
-        }
+        self.estimate.record(kind, call.concurrency, latency);
         if is_queued {
             self.record_queue_sample(call, latency, now);
         }
@@ -270,12 +266,11 @@ impl AdaptiveLimit {
     /// What is left of `limit` in this round. One request always passes, and its response shows that the abandoned
     /// ones are gone.
     fn available(&self, limit: f64, now: Duration) -> u32 {
-        let lower_rounds = LOWER_ROUNDS[usize::from(self.estimate.may_have_fewer())];
         let raise_rounds = RAISE_ROUNDS[usize::from(now < self.short_queue_until)];
         let limit = if !self.estimate.has_queued() {
             // Until a queue shows, every other round looks for it.
             limit.max(self.concurrency * 2.0 * f64::from(self.round % 2))
-        } else if self.round % lower_rounds == 3 {
+        } else if self.round % LOWER_ROUNDS == 3 {
             (self.estimate.workers() / PROBE_FACTOR)
                 .max(self.capacity() * QUEUE_DELAY_MIN)
                 .ceil()

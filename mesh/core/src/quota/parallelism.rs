@@ -154,7 +154,6 @@ pub(super) struct ParallelismEstimate {
     /// The likeliest number of workers if there has been a queue, or else the least that is plausible.
     workers: f64,
     has_queued: bool,
-    may_have_fewer: bool,
     /// The mean over all kinds.
     log_service_time: f32,
 }
@@ -168,11 +167,6 @@ impl ParallelismEstimate {
     /// Whether requests beyond [`Self::workers`] are known to wait.
     pub(super) fn has_queued(&self) -> bool {
         self.has_queued
-    }
-
-    /// Whether far fewer workers would explain the latencies as well.
-    pub(super) fn may_have_fewer(&self) -> bool {
-        self.may_have_fewer
     }
 
     pub(super) fn role(&self, kind: RequestKind) -> KindRole {
@@ -212,8 +206,7 @@ impl ParallelismEstimate {
     }
 
     /// Records that a request took `latency` seconds, and was the last of `concurrency` in flight when it started.
-    /// Returns `true` if its kind stops counting, so that the concurrency of the requests in flight means something else.
-    pub(super) fn record(&mut self, kind: RequestKind, concurrency: u32, latency: f64) -> bool {
+    pub(super) fn record(&mut self, kind: RequestKind, concurrency: u32, latency: f64) {
         let known = self.kinds.iter().position(|model| model.kind == kind);
         if known.is_none() && self.kinds.len() < KINDS_MAX {
             self.kinds.push(KindModel {
@@ -248,43 +241,22 @@ impl ParallelismEstimate {
             |it: &usize| strict[*it] > -SIGNIFICANT_COST || lenient[*it] > SIGNIFICANT_COST - BYPASS_COST;
         let plausible = (0..best).take_while(|_| !self.has_queued).find(is_plausible);
         self.workers = workers_of(plausible.unwrap_or(best));
-        let fewer = (0..best).rfind(|it| LOG_WORKERS[*it] < LOG_WORKERS[best] - 1.5_f32.ln());
-        self.may_have_fewer = fewer.is_some_and(|it| lenient[it] > lenient[best] - SIGNIFICANT_COST);
-        let slowest = self
-            .kinds
-            .iter()
-            .filter(|it| it.evidence(best) > SIGNIFICANT_COST)
-            .map(|it| it.mean_service_time)
-            .fold(0.0, f32::max);
-        let is_instant = latency.max(self.kinds[at].mean_service_time.into()) < f64::from(slowest) * INSTANT_FRACTION;
-        self.update_role(at, best, is_instant && f64::from(concurrency) > 2.0 * self.workers)
+        self.update_role(at, best);
     }
 
-    fn update_role(&mut self, at: usize, best: usize, has_passed_queue: bool) -> bool {
+    fn update_role(&mut self, at: usize, best: usize) {
         let (is_alone, model) = (self.kinds.len() == 1, &mut self.kinds[at]);
         let excess = model.fits[model.best].log_service_time - self.log_service_time;
         self.log_service_time += if is_alone { excess } else { excess / MEMORY };
-        let was_queued = model.role == KindRole::Queued;
         model.role = match model.role {
             _ if is_alone || model.evidence(model.best) >= ROLE_EVIDENCE => KindRole::Queued,
             KindRole::Bypassing => KindRole::Bypassing,
 
             KindRole::Uncounted if excess > SLOW_KIND_FACTOR.ln() => KindRole::Uncounted,
             _ if excess > SLOW_KIND_FACTOR.ln() && model.fits[model.best].responses >= MEMORY => KindRole::Uncounted,
-            _ if self.has_queued && (has_passed_queue || model.evidence(best) < -ROLE_EVIDENCE) => KindRole::Bypassing,
+            _ if self.has_queued && model.evidence(best) < -ROLE_EVIDENCE => KindRole::Bypassing,
             _ => KindRole::Queued,
         };
-        let stops_counting = was_queued && model.role == KindRole::Bypassing && !has_passed_queue;
-        // Its requests were taken for further workers.
-        for model in self
-            .kinds
-            .iter_mut()
-            .filter(|it| stops_counting && it.role == KindRole::Queued)
-        {
-            model.fits.iter_mut().for_each(|fit| fit.responses = 0.0);
-            model.fits[..=best].iter_mut().for_each(|fit| fit.cost = 0.0);
-        }
-        stops_counting
     }
 }
 

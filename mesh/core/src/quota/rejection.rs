@@ -35,8 +35,6 @@ const PATIENCE_PER_SECOND: f64 = 5.0;
 /// After this many rejections below the measured rate, there is no limit for a while.
 const STRIKES_MAX: u32 = 4;
 const WRONG_LIMIT_PAUSE: Duration = Duration::from_secs(20);
-/// Guests stay away for this long after a rejection.
-const GUEST_PAUSE: Duration = Duration::from_millis(300);
 /// Limits that have not been reached for this long are forgotten, and sooner if few requests have confirmed them.
 const LIMIT_RETENTION: Duration = Duration::from_secs(60);
 /// They are lifted if nothing is served for this many seconds and latencies. Long polls or a hang would block all requests.
@@ -104,8 +102,9 @@ pub(super) struct RejectionLimit {
     accepted: f64,
     rejected: f64,
     strikes: u32,
+    /// The accepted requests per second at which the rejections were errors.
+    paused_rate: Option<f64>,
     paused_until: Duration,
-    guests_paused_until: Duration,
 }
 
 impl RejectionLimit {
@@ -114,15 +113,15 @@ impl RejectionLimit {
         if in_flight == 0 {
             self.idle_at = now;
         }
-        let mut has_room = !is_guest || now >= self.guests_paused_until;
         if self.concurrency.is_none() && self.rate.is_none() {
-            return has_room;
+            return true;
         }
         let is_stalled = self.is_stalled_since(self.served_at.max(self.idle_at), now);
         for ceiling in [&mut self.concurrency, &mut self.rate] {
             ceiling
                 .take_if(|it| is_stalled || now > it.reached_at + LIMIT_RETENTION.mul_f64(it.patience / PATIENCE_MAX));
         }
+        let mut has_room = true;
         if let Some(ceiling) = &mut self.concurrency {
             // Random arrivals vary by about the square root of their mean. Two workers cannot spare one.
             let reserved = f64::from(is_guest) * (ceiling.value - 2.0).max(0.0).sqrt() * 0.75;
@@ -176,7 +175,7 @@ impl RejectionLimit {
     /// The rejection of a request that `is_excess` was expected, and says nothing new.
     pub(super) fn record_rejected(&mut self, call: AdmittedCall, is_excess: bool, now: Duration) {
         self.accepted -= 1.0;
-        if is_excess || now < self.paused_until || self.latency <= 0.0 || self.is_stalled_since(self.served_at, now) {
+        if is_excess || self.is_paused(now) || self.latency <= 0.0 || self.is_stalled_since(self.served_at, now) {
             return;
         }
         let others = f64::from(call.concurrency) - 1.0;
@@ -195,10 +194,24 @@ impl RejectionLimit {
             let ceiling = self.concurrency.insert(Ceiling::new(others, support, now));
             (self.last_concurrency, self.served_concurrency) = ((others, ceiling.patience), others);
         } else {
-            (self.tokens, self.refilled_at, self.guests_paused_until) = (0.0, now, now + GUEST_PAUSE);
+            (self.tokens, self.refilled_at) = (0.0, now);
             self.rejected += 1.0;
             self.measure_rate(now);
         }
+    }
+
+    /// Renews a pause that has just ended, unless the load has risen since the one before.
+    fn is_paused(&mut self, now: Duration) -> bool {
+        if now >= self.paused_until
+            && let Some(before) = self.paused_rate.take()
+        {
+            let elapsed = now - self.paused_until + WRONG_LIMIT_PAUSE;
+            let rate = std::mem::take(&mut self.accepted) / elapsed.as_secs_f64();
+            if elapsed < WRONG_LIMIT_PAUSE * 2 && rate < before * 1.25 {
+                (self.paused_until, self.paused_rate) = (now + WRONG_LIMIT_PAUSE, Some(rate.min(before)));
+            }
+        }
+        now < self.paused_until
     }
 
     fn measure_rate(&mut self, now: Duration) {
@@ -207,7 +220,8 @@ impl RejectionLimit {
             (Some(elapsed), _) if elapsed < MEASURE_TIME_MIN || self.accepted < ACCEPTED_MIN => return,
             (Some(elapsed), Some(limit)) => {
                 let least = limit.value * (1.0 - RATE_MARGIN) * f64::from(elapsed > MEASURE_TIME_EXACT);
-                self.strikes = match limit.growth() < 1.0 {
+                let is_below_limit = limit.growth() < 1.0 || self.accepted / elapsed < limit.value * 0.8;
+                self.strikes = match is_below_limit {
                     _ if self.rejected > REJECTED_MIN.max(self.accepted * FUTILE_SHARE) => self.strikes + 2,
                     true => self.strikes + 1,
                     false => self.strikes.saturating_sub(1),
@@ -224,6 +238,7 @@ impl RejectionLimit {
         }
         if self.rate.take_if(|_| self.strikes >= STRIKES_MAX).is_some() {
             (self.concurrency, self.paused_until) = (None, now + WRONG_LIMIT_PAUSE);
+            self.paused_rate = Some(f64::INFINITY);
         }
         (self.measured_from, self.accepted, self.rejected) = (Some(now), 0.0, 0.0);
     }
