@@ -234,21 +234,9 @@ fn generated_scenarios_meet_their_references_in_the_simulation() {
     // Among them are guests that meet a chain or a refuge that slows down, a refuge that hangs while it looks
     // full, and one with a single full replica.
     for seed in [
-        1, 2, 3, 4, 5, 7, 26, 95, 124, 201, 221, 258, 277, 551, 651, 688, 796, 892,
+        1, 2, 3, 4, 5, 7, 26, 95, 124, 201, 221, 258, 277, 397, 551, 651, 688, 796, 828, 892,
     ] {
         assert_simulated(&generate_scenario(seed).expect("the references can be computed"));
-    }
-}
-
-/// Each of these clients misses the scoreboard's bar: 10.1 % for the patient guests of a full chain, and 1.1 % for the
-/// own client of a refuge that slows down.
-#[test]
-fn known_misses_get_no_worse() {
-    let _core = reserve_cores(1);
-    for (seed, client, percent) in [(397, 0, 14.0), (828, 1, 2.0)] {
-        let mut scenario = generate_scenario(seed).expect("the references can be computed");
-        scenario.checks[client] = FailedPercent.at_most(percent).of_client(client);
-        assert_simulated(&scenario);
     }
 }
 
@@ -264,7 +252,23 @@ fn client_errors_count_only_where_they_are_unusual() {
 fn traffic_returns_to_a_cold_cache_and_for_a_quiet_client() {
     let _core = reserve_cores(1);
     assert_simulated(&find_scenario("cold-cache"));
-    (0..12).for_each(|run| assert_simulated(&find_scenario("quiet-return").reseeded(run)));
+    for name in ["quiet-return", "quieter-return"] {
+        (0..12).for_each(|run| assert_simulated(&find_scenario(name).reseeded(run)));
+    }
+}
+
+#[test]
+fn restarted_replica_returns_at_once_while_its_standby_fails() {
+    let _core = reserve_cores(1);
+    assert_simulated(&find_scenario("crash-and-restart"));
+}
+
+#[test]
+fn random_rejections_long_polls_and_slow_reports_stay_at_home() {
+    let _core = reserve_cores(1);
+    for name in ["idle-503", "empty-queue", "only-polls", "long-reports"] {
+        (0..2).for_each(|run| assert_simulated(&find_scenario(name).reseeded(run)));
+    }
 }
 
 #[test]

@@ -319,6 +319,9 @@ impl ClientProxy {
                 _ if detector.is_probe_due(now) => detector.record_probe_failure(now, 0.0, &EjectionConfig::default()),
                 _ => {}
             }
+            if self.controller.is_missed(tier) {
+                detector.hasten_return(now);
+            }
             self.is_plan_stale |= health != HealthState::Up;
         }
         self.is_plan_stale |= !was_settled || !self.controller.is_settled() || self.controller.trial_kind().is_some();

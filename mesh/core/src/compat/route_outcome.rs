@@ -101,6 +101,11 @@ impl OutcomeController {
         self.decide(&EndpointHistories::default(), rate, &config.pace, now)
     }
 
+    #[deprecated = "an ejected endpoint no longer takes overflow"]
+    pub fn endpoint_overflow_rank(&self, _: &EndpointId) -> Option<u8> {
+        None
+    }
+
     #[deprecated = "use `stall_timeouts`"]
     pub fn stall_timeout(&self, tiers: &[TierEvidence]) -> Duration {
         let ids = tiers.iter().flat_map(|tier| &tier.endpoints);

@@ -90,7 +90,8 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
                 .tiers
                 .iter()
                 .position(|tier| tier.key == *key && tier.keep >= 1.0)?;
-            (self.tiers[at].is_local || self.leave_probability > 0.0).then(|| (at, kind, AtomicBool::new(false)))
+            (self.tiers[at].is_local || (self.random)() < self.leave_probability)
+                .then(|| (at, kind, AtomicBool::new(false)))
         });
     }
 
@@ -100,13 +101,16 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
         endpoint.filter(|_| !is_sent.swap(true, Ordering::Relaxed))
     }
 
-    /// The endpoint in the client's region that would have got a request, had it not gone to `remote` as a trial or a probe.
-    fn pick_instead_of_trial(&self, key: Option<u64>, remote: &E) -> Option<&Arc<E>> {
-        let has_remote = |tier: &&RouteTier<E>| tier.endpoints.iter().any(|it| it.is_same_endpoint(remote));
-        self.tiers
-            .iter()
-            .find(has_remote)
-            .filter(|tier| tier.test_share > 0.0)?;
+    /// Whether the tier of an endpoint gets trials or probes.
+    fn is_on_trial(&self, endpoint: &E) -> bool {
+        let tried = self.tiers.iter().filter(|tier| tier.test_share > 0.0);
+        tried
+            .flat_map(|tier| &tier.endpoints)
+            .any(|it| it.is_same_endpoint(endpoint))
+    }
+
+    /// Picks an endpoint that is in use in the client's region.
+    fn pick_local(&self, key: Option<u64>) -> Option<&Arc<E>> {
         let mut local = self
             .tiers
             .iter()
@@ -273,19 +277,7 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
         let open = self.tiers.iter().filter(has_room);
         let mut ranked: Vec<_> = open.filter_map(|tier| Some((rank(tier)?, tier))).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
-        let found = ranked
-            .iter()
-            .find_map(|(rank, tier)| Some((*rank, tier.choose(key, usable)?)));
-        let reserve = self
-            .reserve
-            .iter()
-            .filter(|it| !it.standing().is_tier_down && !was_tried(it) && avoid.allows(it.as_ref(), tried));
-        let degraded = reserve.filter_map(|it| Some((Some(it.standing().overflow_rank?), it)));
-        found
-            .into_iter()
-            .chain(degraded)
-            .min_by_key(|(rank, _)| *rank)
-            .map(|(_, endpoint)| endpoint)
+        ranked.iter().find_map(|(_, tier)| tier.choose(key, usable))
     }
 
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.

@@ -63,6 +63,8 @@ pub struct OutlierDetector {
     /// Recent ejections. Reset after `EjectionConfig::max` without one.
     ejections: u32,
     last_ejection_end: MonotonicTime,
+    /// It last did worse than its tier, which a probe does not disprove.
+    was_outlier: bool,
 }
 
 impl OutlierDetector {
@@ -131,6 +133,7 @@ impl OutlierDetector {
         self.record_success();
         let until = now + self.ejection_time(jitter, config);
         self.last_ejection_end = until;
+        self.was_outlier = matches!(failure, FailureKind::ErrorRate | FailureKind::Stalled);
         self.phase = EjectionPhase::Ejected {
             since: now,
             until,
@@ -168,6 +171,24 @@ impl OutlierDetector {
         } else if fault == FailureKind::Stalled && began + STALL_TIME_MIN < since {
             self.phase = EjectionPhase::Up;
         }
+    }
+
+    /// Probes an unreachable endpoint every second, and skips the hold period and the ramp of one that has recovered. Returns
+    /// whether its health has changed.
+    #[doc(hidden)]
+    pub fn hasten_return(&mut self, now: MonotonicTime) -> bool {
+        let is_recovering = matches!(self.phase, EjectionPhase::Recovering(_)) && !self.was_outlier;
+        if is_recovering {
+            self.phase = EjectionPhase::Up;
+        } else if let EjectionPhase::Ejected {
+            until,
+            fault: FailureKind::Connect | FailureKind::Lost,
+            ..
+        } = &mut self.phase
+        {
+            *until = (now + Duration::from_secs(1)).min(*until);
+        }
+        is_recovering
     }
 
     /// Whether the ejection time has elapsed, so that a probe is due.

@@ -372,7 +372,7 @@ impl RouteBuilder {
                 edge: self
                     .telemetry
                     .outbound_metrics(service, target.protocol, Some(endpoint)),
-                standing: route::balance::EndpointStanding::new(candidate, &steering.controller, outliers.is_some()),
+                standing: route::balance::EndpointStanding::new(candidate, &steering.controller),
                 sampler: target.protocol.is_http().then(|| steering.sampler(id)),
                 ejects_for_errors: uses_errors && !steering.controller.has_shared_errors(tier),
             })

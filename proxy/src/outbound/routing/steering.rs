@@ -214,6 +214,9 @@ impl RouteSteering {
                 stats.uneject();
                 self.is_changed = true;
             }
+            if upstream.outliers.is_none() && self.controller.is_missed(&endpoint.standing.tier) {
+                self.is_changed |= stats.hasten_return(now);
+            }
             let is_left = ejection == Some(FailureKind::Stalled)
                 || self.controller.steering(&endpoint.standing.tier).diverted.is_some();
             let timeouts = self

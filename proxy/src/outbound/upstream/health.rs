@@ -160,6 +160,10 @@ impl EndpointStats {
         self.update_health(|health| *health = eject::OutlierDetector::default());
     }
 
+    pub(crate) fn hasten_return(&self, now: MonotonicTime) -> bool {
+        self.update_health(|health| health.hasten_return(now))
+    }
+
     /// Forgets errors and slowness, but not that the endpoint is unreachable.
     pub(crate) fn forget_bad_responses(&self) {
         self.update_health(|health| {

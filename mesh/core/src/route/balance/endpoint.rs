@@ -2,12 +2,7 @@
 
 use crate::{
     model::Endpoint,
-    route::{
-        RankReason, RouteCandidate, TierKey,
-        eject::{FailureKind, MonotonicTime},
-        outcome::OutcomeController,
-        pick::EndpointLoad,
-    },
+    route::{RouteCandidate, TierKey, eject::MonotonicTime, outcome::OutcomeController, pick::EndpointLoad},
 };
 
 /// An endpoint of a route. Its standing is fixed until the route is rebuilt, and the rest is always current.
@@ -36,25 +31,16 @@ pub struct EndpointStanding {
     pub tier: TierKey,
     /// Relative to the others in its tier.
     pub(super) weight: f64,
-    /// Set if it is out of use, but serves requests: its rank for those that no other endpoint has room for.
-    pub(super) overflow_rank: Option<u8>,
     /// Its tier is diverted, and loses nearly all requests.
     pub(super) is_tier_down: bool,
 }
 
 impl EndpointStanding {
-    /// An endpoint that a DestinationRule's outlier detection has ejected takes no overflow.
     #[must_use]
-    pub fn new(candidate: &RouteCandidate, controller: &OutcomeController, has_outlier_rule: bool) -> Self {
-        let is_serving = matches!(
-            candidate.reason,
-            RankReason::Ejected(FailureKind::ErrorRate, _) | RankReason::Held(_)
-        );
-        let overflow_rank = controller.endpoint_overflow_rank(&candidate.endpoint.id);
+    pub fn new(candidate: &RouteCandidate, controller: &OutcomeController) -> Self {
         Self {
             tier: candidate.tier.clone(),
             weight: candidate.weight,
-            overflow_rank: overflow_rank.filter(|_| is_serving && !has_outlier_rule),
             is_tier_down: controller.is_down(&candidate.tier),
         }
     }

@@ -74,7 +74,7 @@ pub fn build_balancer(
         Arc::new(SimulatedEndpoint {
             position,
             endpoint: Arc::clone(&candidate.endpoint),
-            standing: EndpointStanding::new(candidate, controller, false),
+            standing: EndpointStanding::new(candidate, controller),
             stats: Arc::clone(&stats[position]),
         })
     };

@@ -34,10 +34,6 @@ use crate::{
 
 /// A tier that loses more is no place for requests that others have no room for. They wait instead.
 const USABLE_LOSS_MAX: f64 = 0.9;
-/// For this long after an incident began, all tiers are on trial, so that one yardstick applies to them.
-const TRIAL_TIME: Duration = Duration::from_secs(5);
-/// The time over which returned attempts are counted.
-const SHED_RATE_TIME: Duration = Duration::from_secs(1);
 /// The time over which the requests of the region's clients are counted. It ends with a period of the history.
 const POOLED_RATE_TIME: Duration = Duration::from_millis(11_500);
 /// A client with this many requests per second finds any problem soon by itself.
@@ -68,8 +64,6 @@ pub struct DiversionReport {
 #[derive(Clone, Debug, Default)]
 struct EndpointState {
     judgment: Judgment,
-    /// The latest attempts that its proxy returned, and all of them.
-    shed: (u32, u32),
     /// Earlier outcomes have led to a decision already.
     cleared_at: Option<MonotonicTime>,
 }
@@ -100,8 +94,6 @@ pub struct OutcomeController {
     #[doc(hidden)]
     pub has_injected_fault: bool,
     incident: Option<Incident>,
-    /// The share of requests that goes straight to a diverted tier, because the better ones are full.
-    overflow: f64,
     /// Whether the outcomes of other clients were used.
     is_pooled: bool,
     cleared_at: Option<MonotonicTime>,
@@ -139,7 +131,7 @@ impl OutcomeController {
             .iter_mut()
             .for_each(|(_, state)| *state = TierState::default());
         self.endpoints.clear();
-        (self.incident, self.overflow, self.cleared_at) = (None, 0.0, Some(now));
+        (self.incident, self.cleared_at) = (None, Some(now));
     }
 
     /// Reads the samples of one endpoint. Call it for each before [`Self::decide`].
@@ -157,13 +149,10 @@ impl OutcomeController {
             .alternatives(at)
             .find(|(_, state)| state.steering.diverted.is_none());
         let alternative_trip = alternative.map(|(tier, _)| tier.round_trip).unwrap_or_default();
-        let ((tier, state), mut shed) = (&mut self.tiers[at], (0, 0));
+        let (tier, state) = &mut self.tiers[at];
         for sample in &mut window.samples {
-            let is_recent = now < sample.updated + SHED_RATE_TIME;
-            shed.1 += u32::from(is_recent && sample.outcome != AttemptOutcome::InFlight);
             if sample.outcome == AttemptOutcome::Shed {
-                shed.0 += u32::from(is_recent);
-                state.record_shed(sample.updated);
+                state.shed_at = state.shed_at.max(Some(sample.updated));
             } else if sample.outcome == AttemptOutcome::Succeeded {
                 state.responded_at = state.responded_at.max(sample.updated);
                 if !std::mem::replace(&mut sample.is_learned, true) {
@@ -172,18 +161,17 @@ impl OutcomeController {
                 }
             }
         }
-        let is_compared = |it: &Incident| tier.share < 0.25 || now < it.began + TRIAL_TIME;
+
         let judge = Judge {
             latencies: &self.latencies,
             evidence: self.evidence,
             round_trip: tier.round_trip.max(alternative_trip),
             own_round_trip: tier.round_trip,
-            is_on_trial: state.steering.diverted.is_some() || self.incident.as_ref().is_some_and(is_compared),
+            is_on_trial: state.steering.diverted.is_some() || self.incident.is_some() && tier.share < 0.25,
             tier_responded: state.responded_at,
             now,
         };
-        let endpoint = self.endpoints.entry(id.clone()).or_default();
-        (endpoint.judgment, endpoint.shed) = (judge.judge(window, self.is_pooled), shed);
+        self.endpoints.entry(id.clone()).or_default().judgment = judge.judge(window, self.is_pooled);
     }
 
     /// Updates the shares. `pool` has the outcomes of the region's clients, and `rate` is this one's requests per second.
@@ -257,17 +245,15 @@ impl OutcomeController {
         (loss.probability(|rate| rate < USABLE_LOSS_MAX) > 0.5).then_some((loss.mean() * 10.0) as u8)
     }
 
-    /// The same for an endpoint that is ejected or held, by its latest attempts.
+    /// Whether much traffic goes to another tier that loses requests, so that the endpoints of this one should return at once.
+    #[doc(hidden)]
     #[must_use]
-    pub fn endpoint_overflow_rank(&self, id: &EndpointId) -> Option<u8> {
-        let latest = self
-            .endpoints
-            .get(id)
-            .map(|it| it.judgment.history.latest(10.0))
-            .unwrap_or_default();
-        // One that has just begun to hang still has its earlier successes.
-        let loss = f64::from((latest.lost() + latest.stalled * 2.0) / (latest.total() + 1.0));
-        (loss < USABLE_LOSS_MAX).then_some((loss * 10.0) as u8)
+    pub fn is_missed(&self, tier: &TierKey) -> bool {
+        let mut others = self
+            .tiers
+            .iter()
+            .filter(|it| it.0.key != *steered_tier(tier, self.is_hashed));
+        others.any(|(tier, state)| tier.share > 0.25 && state.failing_since.is_some())
     }
 
     /// Whether a tier is diverted, and loses nearly all requests.
@@ -338,9 +324,10 @@ impl OutcomeController {
     /// The kinds of requests that an endpoint has stopped responding to. Call it only for one that is ejected or diverted.
     #[must_use]
     pub fn stall_timeouts(&self, id: &EndpointId) -> Option<&StallTimeouts> {
-        // In a full refuge, a read would only take the place of another request.
-        let has_refuge = || self.least_shed_rate().is_none_or(|rate| rate < steer::SHED_RATE_TARGET);
-        Some(&self.endpoints.get(id)?.judgment.stalls).filter(|stalls| !stalls.is_empty() && has_refuge())
+        // Where all responses are late, those that wait may be long polls.
+        let is_prompt = |(_, it): &(_, TierState)| it.steering.diverted.is_none() && it.estimate.slow() < 0.5;
+        Some(&self.endpoints.get(id)?.judgment.stalls)
+            .filter(|stalls| !stalls.is_empty() && self.tiers.iter().any(is_prompt))
     }
 
     fn state(&self, tier: &TierKey) -> Option<&TierState> {

@@ -340,7 +340,10 @@ impl Judge<'_> {
     fn find_unknown_kinds(&self, window: &OutcomeWindow, silences: Option<&Silences>) -> Vec<(RequestKind, bool)> {
         let awaits_response = |sample: &&Sample| is_unanswered(sample) && sample.phase == AttemptPhase::Response;
         let waiting = window.samples.iter().filter(awaits_response);
-        let mut kinds: Vec<_> = waiting.clone().map(|sample| sample.kind).collect();
+        let has_failed =
+            |it: &&Sample| it.is_refused || matches!(it.outcome, AttemptOutcome::Failed | AttemptOutcome::Rejected);
+        let tried = window.samples.iter().filter(|it| awaits_response(it) || has_failed(it));
+        let mut kinds: Vec<_> = tried.map(|sample| sample.kind).collect();
         kinds.sort_unstable();
         kinds.dedup();
         kinds.retain(|kind| self.latencies.get(*kind).is_none());

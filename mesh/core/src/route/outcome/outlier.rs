@@ -17,17 +17,12 @@ const LOST_MIN: f32 = 4.0;
 const REST_LOSS_MAX: f32 = 0.6;
 /// A lower loss rate is not worth the endpoint's capacity.
 const LOSS_MIN: f32 = 0.03;
-/// An endpoint without a success for this long has stopped responding. A run of long polls is shorter.
+/// An endpoint without a success for this long has stopped responding, if others are prompt. A run of long polls is shorter.
 const SILENT_TIME: Duration = Duration::from_millis(2_500);
 
 /// Compares the latest attempts to an endpoint with those in the same time to its `tier`, which has `size` endpoints.
-pub(super) fn detect_outlier(
-    endpoint: &OutcomeHistory,
-    tier: &OutcomeHistory,
-    size: usize,
-    is_on_probation: bool,
-) -> Option<DegradedCause> {
-    let is_silent = endpoint.within(SILENT_TIME).succeeded == 0.0;
+pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, size: usize) -> Option<DegradedCause> {
+    let is_silent = endpoint.within(SILENT_TIME).succeeded == 0.0 && tier.within(SILENT_TIME).prompt > 0.0;
     let is_worse = |(own, all): &(OutcomeCounts, OutcomeCounts)| {
         let mut rest = all.combine(*own, |all, own| all - own);
         // Long polls are found to be stalled at one endpoint first, but are late at all of them.
@@ -36,12 +31,12 @@ pub(super) fn detect_outlier(
         }
         let all = &rest.combine(*own, |rest, own| rest + own);
         let loss = |counts: &OutcomeCounts| counts.lost() / counts.total();
-        let (significance, lost_min) = match is_on_probation {
-            _ if rest.lost() > 0.0 => (SIGNIFICANCE_AMID_LOSS, LOST_MIN),
-            true => (SIGNIFICANCE / 2.0, LOST_MIN / 2.0),
-            false => (SIGNIFICANCE, LOST_MIN),
+        let significance = if rest.lost() > 0.0 {
+            SIGNIFICANCE_AMID_LOSS
+        } else {
+            SIGNIFICANCE
         };
-        own.lost() >= lost_min
+        own.lost() >= LOST_MIN
             && loss(own) >= LOSS_MIN
             && loss(&rest) <= loss(own) * REST_LOSS_MAX
             && log_likelihood_ratio(own, loss(all)) + log_likelihood_ratio(&rest, loss(all)) >= significance

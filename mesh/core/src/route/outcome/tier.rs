@@ -28,8 +28,6 @@ const OVERLOAD_PATIENCE: Duration = Duration::from_millis(2_500);
 const OVERLOAD_REJECTIONS: f32 = 12.0;
 /// For this long after a request was returned, a tier's latency is left to the servers' proxies.
 const SHEDDING_TIME: Duration = Duration::from_secs(5);
-/// While a tier returns this fraction of the attempts, the timeouts of the others are put down to overload.
-const BACKLOG_SHED_RATE: f64 = 0.2;
 /// A tier that loses this much is down, not overloaded.
 const OUTAGE_LOSS: f64 = 0.8;
 /// A problem is reported once it has lasted this long, and until this long after its last bad request.
@@ -95,6 +93,16 @@ impl PlannedTier {
     }
 }
 
+/// `docs/design/failover.md` draws the transitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum TierPhase {
+    #[default]
+    InUse,
+    /// It gets only probes, or the first half of its ramp.
+    Diverted,
+    Returning,
+}
+
 /// The time in which a tier was diverted, with its relapses.
 #[derive(Clone, Copy, Debug)]
 struct Diversion {
@@ -110,7 +118,7 @@ struct Diversion {
 #[derive(Clone, Debug, Default)]
 pub(super) struct TierState {
     pub(super) steering: TierSteering,
-    pub(super) is_remote: bool,
+    pub(super) phase: TierPhase,
     pub(super) history: OutcomeHistory,
     pub(super) estimate: TierEstimate,
     /// Several of its endpoints fail requests, or its only one does. Ejecting them would only move the errors.
@@ -119,13 +127,9 @@ pub(super) struct TierState {
     pub(super) has_healthy_endpoint: bool,
     /// The latest success of any of its endpoints.
     pub(super) responded_at: MonotonicTime,
-    shed_at: Option<MonotonicTime>,
-    /// Its earlier rejections were overload, since its proxies have returned the excess afterwards.
-    overloaded_at: Option<MonotonicTime>,
-    /// The fraction of the latest attempts that it returned for lack of capacity.
-    pub(super) shed_rate: f64,
+    pub(super) shed_at: Option<MonotonicTime>,
     /// Since when it has lost requests, and since when it has been slow.
-    failing_since: Option<MonotonicTime>,
+    pub(super) failing_since: Option<MonotonicTime>,
     slow_since: Option<MonotonicTime>,
     /// When its latest outage was noticed, in which it lost nearly everything.
     down_since: Option<MonotonicTime>,
@@ -142,21 +146,10 @@ impl TierState {
         if self.history.within(REPORT_DELAY).lost() >= 1.0 {
             self.postpone_warm_up(now);
         }
-        if let Some(since) = self.overloaded_at {
-            let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
-            earlier.for_each(|counts| counts.rejected = 0.0);
-        }
         if let Some(since) = self.down_since {
             let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
             earlier.for_each(|counts| counts.succeeded = 0.0);
         }
-    }
-
-    pub(super) fn record_shed(&mut self, at: MonotonicTime) {
-        if self.steering.diverted.is_none() {
-            self.overloaded_at = self.overloaded_at.max(Some(at));
-        }
-        self.shed_at = self.shed_at.max(Some(at));
     }
 
     /// Takes the estimate from the tier's own outcomes, and notes when a problem begins or ends.
@@ -189,12 +182,7 @@ impl TierState {
         let failing = self.failing_since.filter(|since| {
             let recent = self.history.within(now.saturating_sub(*since) + OVERLOAD_PATIENCE);
             let may_be_overloaded = recent.rejected * 2.0 > recent.lost() && self.estimate.loss.mean() < OUTAGE_LOSS;
-            // The application is working off requests that clients have abandoned. If it hangs, its proxy stops shedding.
-            // Requests from other regions cause no such queue.
-            let has_backlog =
-                !self.is_remote && self.shed_rate >= BACKLOG_SHED_RATE && recent.cause() == DegradedCause::Stalled;
-            (!may_be_overloaded || now >= *since + OVERLOAD_PATIENCE && recent.rejected >= OVERLOAD_REJECTIONS)
-                && !has_backlog
+            !may_be_overloaded || now >= *since + OVERLOAD_PATIENCE && recent.rejected >= OVERLOAD_REJECTIONS
         });
         failing.or(self.slow_since.filter(|_| self.is_slow(now)))
     }
@@ -228,10 +216,8 @@ impl TierState {
         (is_current && self.has_no_alternative).then_some(cause)
     }
 
-    /// How long before `time` its diversion began, if it had.
-    pub(super) fn diversion_age(&self, time: MonotonicTime) -> Option<Duration> {
-        let diversion = self.diversion.filter(|_| self.steering.keep < 1.0)?;
-        time.checked_sub(diversion.began)
+    pub(super) fn diverted_since(&self) -> Option<MonotonicTime> {
+        Some(self.diversion.filter(|_| self.phase != TierPhase::InUse)?.began)
     }
 
     /// How much longer it stays diverted at least. `None` if it is not diverted.
@@ -243,12 +229,12 @@ impl TierState {
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
         let is_partial = self.failing_since.is_some() && self.estimate.loss.mean() < OUTAGE_LOSS;
-        let needed = match is_partial && self.steering.diverted.is_none() {
+        let needed = match is_partial && self.phase != TierPhase::Diverted {
             true => PARTIAL_FAILURE_PROBABILITY,
             false => DIVERT_PROBABILITY,
         };
         let since = self.problem_since(now).filter(|_| worse >= needed)?;
-        if let Some(diversion) = self.diversion.as_mut().filter(|_| self.steering.diverted.is_some()) {
+        if let Some(diversion) = self.diversion.as_mut().filter(|_| self.phase == TierPhase::Diverted) {
             diversion.confirmed = now;
             self.steering.diverted = Some(self.cause());
             return None;
@@ -266,6 +252,7 @@ impl TierState {
             relapses,
             held_until: now + hold.min(HOLD_MAX.max(pace.hold)),
         });
+        self.phase = TierPhase::Diverted;
         (self.steering.keep, self.steering.diverted) = (0.0, Some(self.cause()));
         self.steering.diverted
     }
@@ -296,7 +283,7 @@ impl TierState {
         pace: &RampConfig,
         UpdateTime { elapsed, now }: UpdateTime,
     ) -> bool {
-        let Some(diversion) = self.diversion.filter(|_| self.steering.keep < 1.0) else {
+        let Some(diversion) = self.diversion.filter(|_| self.phase != TierPhase::InUse) else {
             return false;
         };
         let is_held = now < diversion.held_until && !is_needed;
@@ -314,6 +301,13 @@ impl TierState {
         } else {
             (1.0 - worse).max(self.warm_up_share(now))
         });
+        if has_recovered {
+            self.phase = if reachable < 1.0 {
+                TierPhase::Returning
+            } else {
+                TierPhase::InUse
+            };
+        }
         has_recovered && self.steering.diverted.take().is_some()
     }
 }

@@ -26,11 +26,11 @@ const CHANGES_PER_SECOND_MIN: f64 = 2e-4;
 const EARLY_RECOVERY: f64 = 0.7;
 /// The pause between a quiet client's probes, as a part of the diversion's age, and its minimum in seconds.
 const PROBE_PAUSE: f64 = 0.5;
-const PROBE_PAUSE_MIN: f64 = 5.0;
+const PROBE_PAUSE_MIN: f64 = 12.0;
+/// With fewer requests per second, trials can take all traffic before there is enough evidence for a diversion.
+const QUIET_RATE: f64 = 5.0;
 /// The more the tiers in use lose, the more a better one is worth. This, times the square of their loss rate, is added.
 const SEARCH_FOR_BETTER: f64 = 0.05;
-/// For this long after its ejection, an endpoint is likely to have the same problem again.
-const PROBATION_TIME: Duration = Duration::from_secs(90);
 /// An incident is noticed about this long after its cause.
 const DETECTION_TIME: Duration = Duration::from_secs(1);
 
@@ -79,10 +79,8 @@ impl OutcomeController {
         let all = OutcomeHistory::sum(endpoints(None).map(|(_, history)| history));
         let (size, mut in_use) = (endpoints(None).count(), Vec::new());
         for (id, history) in endpoints(None) {
-            let ejected_at = self.endpoints.get(id).and_then(|it| it.cleared_at);
-            let is_on_probation = ejected_at.is_some_and(|at| now < at + PROBATION_TIME);
             let refuses = (refusing.as_ref() == Some(id)).then_some(DegradedCause::Errors);
-            let outlier = detect_outlier(history, &all, size, is_on_probation).or(refuses);
+            let outlier = detect_outlier(history, &all, size).or(refuses);
             match outlier.filter(|_| !self.evidence.is_report_only) {
                 Some(cause) => {
                     self.endpoints.entry(id.clone()).or_default().cleared_at = Some(now);
@@ -98,10 +96,6 @@ impl OutcomeController {
         state.has_healthy_endpoint = in_use.iter().any(|history| is_healthy(history));
         in_use.extend(ejected.into_iter().filter(|_| state.has_shared_errors));
         state.set_history(OutcomeHistory::sum(in_use), now);
-        state.is_remote = matches!(tier.key, TierKey::Peer(_));
-        let shed = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
-        let (shed, attempts) = shed.fold((0, 0), |sum, it| (sum.0 + it.shed.0, sum.1 + it.shed.1));
-        state.shed_rate = f64::from(shed) / f64::from(attempts.max(1));
     }
 
     pub(super) fn estimate_tiers(&mut self, rate: f64, UpdateTime { elapsed, now }: UpdateTime) {
@@ -119,18 +113,20 @@ impl OutcomeController {
             let share = tier.share * (1.0 - trials) + trial(tier, it);
             share * it.estimate.loss.mean()
         };
-        let search = SEARCH_FOR_BETTER
-            * (self.tiers.iter().map(loss).sum::<f64>() + self.least_shed_rate().unwrap_or(0.0) / 2.0).powi(2);
+        let search = SEARCH_FOR_BETTER * self.tiers.iter().map(loss).sum::<f64>().powi(2);
         // There is no hurry to find out whether a tier has recovered while a nearer one does well.
         let is_sound = |(tier, it): &(PlannedTier, TierState)| {
             tier.share > 0.0 && it.steering.diverted.is_none() && it.problem_since(now).is_none()
         };
         let first_sound = self.tiers.iter().position(is_sound).unwrap_or(usize::MAX);
+        let is_quiet = rate < QUIET_RATE && !self.is_pooled;
         let estimate = |at: usize, state: &TierState, cause: Option<&CommonCause>| {
+            let since = state
+                .diverted_since()
+                .or(state.failing_since.filter(|_| is_quiet))
+                .filter(|_| at <= first_sound);
             let change_rate = |age| {
-                let diverted = state
-                    .diversion_age(now.saturating_sub(age))
-                    .filter(|_| at <= first_sound);
+                let diverted = since.and_then(|since| now.checked_sub(since + age));
                 let early = diverted.map_or(0.0, |age| expect_recovery(age.as_secs_f64(), rate));
                 (rate * CHANGES_PER_REQUEST).max(CHANGES_PER_SECOND_MIN) + search + early
             };

@@ -16,14 +16,10 @@ use crate::{
 
 /// The latest responses of the preferred tier that show what is usual, if it has had fewer in the span being compared.
 const USUAL_RESPONSES: f64 = 200.0;
-/// While the preferred tier is down, the requests may have become bad unseen. A tier that refuses them all must then rank
-/// below one that serves them, and above one that is down.
-const UNCONFIRMED_PART: f64 = 0.5;
 
 impl OutcomeController {
     /// Counts as failed what other tiers refuse beyond the rate of the preferred one. That tier's own refusals move nothing.
     pub(super) fn count_unusual_refusals(&mut self) {
-        let is_unconfirmed = self.tiers.first().is_some_and(|(tier, _)| self.is_down(&tier.key));
         let mut preferred = None;
         for (tier, _) in &self.tiers {
             let endpoints = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
@@ -36,7 +32,6 @@ impl OutcomeController {
                 continue;
             };
 
-            let part = if is_unconfirmed { part * UNCONFIRMED_PART } else { part };
             for (id, _) in &tier.endpoints {
                 let endpoint = self.endpoints.get_mut(id).into_iter();
                 for counts in endpoint.flat_map(|it| &mut it.judgment.history.0[..=oldest]) {
@@ -84,7 +79,7 @@ impl OutcomeController {
         let all = OutcomeHistory::sum(histories.iter().map(|(_, history)| history));
         let outlier = histories
             .iter()
-            .find(|(_, it)| detect_outlier(it, &all, histories.len(), false).is_some());
+            .find(|(_, it)| detect_outlier(it, &all, histories.len()).is_some());
         outlier.map(|(id, _)| (*id).clone())
     }
 }

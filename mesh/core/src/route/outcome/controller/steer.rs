@@ -1,12 +1,13 @@
 //! Turns the estimates of a route's tiers into their shares. Deterministic, no I/O.
 
-use std::time::Duration;
-
 use super::{OutcomeController, OutcomeEvent};
 use crate::route::{
     RampConfig, TierKey,
     eject::MonotonicTime,
-    outcome::{RequestKind, tier::UpdateTime},
+    outcome::{
+        RequestKind,
+        tier::{TierPhase, UpdateTime},
+    },
 };
 
 /// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
@@ -18,8 +19,6 @@ const STAND_IN_SHARE: f64 = 0.85;
 const TRIAL_SHARE_MIN: f64 = 1e-4;
 /// An alternative is compared once it is less likely than this to be better.
 const COMPARED_PROBABILITY: f64 = 0.1;
-/// The fraction of attempts that a full refuge should return. It is then busy, and few requests travel in vain.
-pub(super) const SHED_RATE_TARGET: f64 = 0.5;
 
 impl OutcomeController {
     pub(super) fn steer(
@@ -41,7 +40,7 @@ impl OutcomeController {
                 state.postpone_warm_up(now);
             }
             let has_problem = state.problem_since(now).is_some();
-            if !has_problem && state.steering.keep >= 1.0 {
+            if !has_problem && state.phase == TierPhase::InUse {
                 state.has_no_alternative = false;
                 continue;
             }
@@ -74,22 +73,20 @@ impl OutcomeController {
             }
         }
         for ((tier, state), trial) in self.tiers.iter_mut().zip(trials) {
-            // The trials that a silent tier has already got will show what it is worth.
-            state.steering.trial_share = if trial > TRIAL_SHARE_MIN && !state.is_silent() {
+            state.steering.trial_share = if trial > TRIAL_SHARE_MIN {
                 tier.share + trial
             } else {
                 0.0
             };
         }
-        self.keep_overflow(elapsed);
     }
 
     /// A tier that has fallen silent may only be pausing. But another in the client's own region costs so little that it
     /// takes the new requests until that is known.
     fn find_stand_in(&self, at: usize) -> Option<usize> {
         let is_sound = |other: &usize| {
-            let state = &self.tiers[*other].1;
-            !state.is_remote && !state.is_silent() && state.estimate.failing() < 0.5
+            let (tier, state) = &self.tiers[*other];
+            !matches!(tier.key, TierKey::Peer(_)) && !state.is_silent() && state.estimate.failing() < 0.5
         };
         let state = &self.tiers[at].1;
         let needs_one = state.is_silent() && state.steering.diverted.is_none() && !self.is_hashed;
@@ -114,33 +111,6 @@ impl OutcomeController {
         let loss = self.tiers[at].1.estimate.loss.mean();
         let mut in_use = self.alternatives(at).filter(|(tier, _)| tier.share > 0.0);
         in_use.all(|(_, other)| other.problem_since(now).is_some() && other.estimate.loss.mean() >= loss)
-    }
-
-    /// The fraction of attempts that the tier with the most room returns, among those that are not diverted.
-    pub(super) fn least_shed_rate(&self) -> Option<f64> {
-        let refuges = self
-            .tiers
-            .iter()
-            .filter(|(tier, it)| tier.is_available && it.steering.diverted.is_none());
-        refuges.map(|(_, state)| state.shed_rate).reduce(f64::min)
-    }
-
-    /// Lets the best diverted tier keep the requests that the tiers in use would return.
-    fn keep_overflow(&mut self, elapsed: Duration) {
-        let available = self.tiers.iter().filter(|(tier, _)| tier.is_available);
-        let shed_rate = self.least_shed_rate().unwrap_or(1.0);
-        let diverted = available.filter(|(_, it)| it.steering.diverted.is_some());
-        let best = diverted.filter_map(|(tier, _)| Some((self.overflow_rank(&tier.key)?, tier.key.clone())));
-        let best = best.min_by_key(|(rank, _)| *rank).map(|(_, key)| key);
-        let change = (shed_rate - SHED_RATE_TARGET) * elapsed.as_secs_f64().min(1.0) * (1.0 - self.overflow) / 2.0;
-        self.overflow = best.as_ref().map_or(0.0, |_| (self.overflow + change).max(0.0));
-        for (_, state) in self
-            .tiers
-            .iter_mut()
-            .filter(|(tier, _)| Some(&tier.key) == best.as_ref())
-        {
-            state.steering.keep = state.steering.keep.max(self.overflow);
-        }
     }
 
     /// A kind that has never succeeded and keeps waiting, and the tier that should try it. Only a response from there shows
