@@ -23,7 +23,9 @@ def check_refusing_standby(site: Site, by_policy: bool) -> None:
         is_predicted = site.try_cli("eu", "what-if", "--region", "eu", "down").returncode != 0
         assert is_predicted or not by_policy, "what-if overlooks the policy"
         site.kill(site.home[0].proxy)
-        eventually("the health without a home", lambda: "failing" in site.try_cli("eu", "why", "pay.shop").stdout)
+        eventually(
+            "the health without a home", lambda: site.query("eu", "why", "pay.shop")["health"][0]["state"], "failing"
+        )
 
 
 def check_hung_gateway(site: Site) -> None:

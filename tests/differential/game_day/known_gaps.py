@@ -16,7 +16,7 @@ GAPS = [
     Gap(
         "pause/|starve/|block/|firewall/",
         r"doctor-noisy: after \d+ s, (\w+ reports service-degraded: [^;]* get only probes; \w+ serves \d+ %(; |$))+$",
-        "after a hang, a client with little traffic takes minutes to return to the recovered region",
+        "after a hang, a client with little traffic can take over 30 s to return to the recovered region",
     ),
 ]
 

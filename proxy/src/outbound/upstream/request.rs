@@ -198,8 +198,9 @@ pub(crate) async fn send_attempt(
         let stop = |cx: &mut Context<'_>, request: &ReplayBody<_>, is_uploaded| {
             // Polled only for its wake-up, and never after it has completed.
             has_changed = has_changed || can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
-            if can_fail_over
-                && transport.status().is_unresponsive()
+            if !transport.status().is_unresponsive() {
+                other_path = None;
+            } else if can_fail_over
                 && request.can_replay()
                 && let Some(has_alternative) = &has_alternative
                 && (has_alternative()
@@ -265,10 +266,19 @@ pub(crate) async fn send_attempt(
 fn wait_for_other_path<'a>(client: &'a UpstreamClient, endpoint: &'a RouteEndpoint) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let (pool, upstream) = (&endpoint.pools[client.at], &endpoint.upstream);
-        while pool.acquire(&client.pool, upstream).await.is_err() {
+        if upstream.gateways.len() < 2 {
+            return std::future::pending().await;
+        }
+
+        // A connection that is open already may be just as silent.
+        let since = client.health().started.elapsed();
+        while !upstream.stats.has_responded_since(since) && pool.connect(&client.pool, upstream).await.is_err() {
             tokio::time::sleep(client.pool.dialer.timeout(upstream)).await;
         }
-        tokio::time::sleep(RESUME_TIME).await;
+        // In steps, because this proxy may be paused too.
+        for _ in 0..10 {
+            tokio::time::sleep(RESUME_TIME / 10).await;
+        }
     })
 }
 
