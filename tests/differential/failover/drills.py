@@ -67,6 +67,9 @@ def check_command(site: Site) -> None:
     report = site.drill(f"{EVACUATE} --for 60s", "sh", "-c", f"{curl} | grep eu || sleep 600")
     assert "sh did not finish" in report["run"]["verdict"]["text"], report["run"]["verdict"]
 
+    report = site.drill(f"{EVACUATE} --for 9s", "sh", "-c", f"sleep 1; {curl} | grep eu || sleep 600")
+    assert "sh did not finish" in report["run"]["verdict"]["text"], report["run"]["verdict"]
+
 
 def check_shared_gateway_address(site: Site) -> None:
     shared, *own = (f"127.0.0.1:{allocate_port()}" for _ in range(3))

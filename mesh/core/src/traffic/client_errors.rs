@@ -14,7 +14,7 @@ pub(crate) struct ClientErrorRate {
 }
 
 impl ClientErrorRate {
-    fn share(self) -> f64 {
+    pub(crate) fn share(self) -> f64 {
         self.errors / self.responses.max(f64::MIN_POSITIVE)
     }
 
@@ -25,11 +25,15 @@ impl ClientErrorRate {
 
     /// The part of these errors that exceeds the `usual` rate. `None` unless the rate is clearly higher.
     pub(crate) fn excess_over(self, usual: Self) -> Option<f64> {
+        self.exceeds(usual, 1.0).then(|| 1.0 - usual.share() / self.share())
+    }
+
+    /// Whether the rate is higher, with this part of the rise and of the evidence that would make it clearly so.
+    pub(crate) fn exceeds(self, usual: Self, part: f64) -> bool {
         let common = (self.errors + usual.errors) / (self.responses + usual.responses);
         let evidence = |it: Self| log_likelihood_ratio(it.errors, it.responses - it.errors, common);
         let rise = self.share() - usual.share();
-        let is_clear = rise > usual.share().min(RISE_MIN) && evidence(self) + evidence(usual) >= SIGNIFICANCE;
-        is_clear.then(|| rise / self.share())
+        rise > usual.share().min(RISE_MIN * part) && evidence(self) + evidence(usual) >= SIGNIFICANCE * part
     }
 }
 

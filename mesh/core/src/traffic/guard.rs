@@ -307,7 +307,39 @@ impl DrillGuard {
             };
             Some(counts.slo_misses(limit) as f64 / counts.slo_total(limit).max(sample_min) as f64)
         });
-        parts.reduce(f64::max).filter(|part| *part > 1.0 - self.promise.part)
+        // An outage that is clearly over excuses nothing.
+        let latest = before.last()?.get(service);
+        let is_over = |part: f64| {
+            latest.is_some_and(|it| it.slo_misses(limit) == 0 && part * it.slo_total(limit) as f64 >= MISSED_MIN as f64)
+        };
+        parts
+            .reduce(f64::max)
+            .filter(|part| *part > 1.0 - self.promise.part && !is_over(*part))
+    }
+
+    /// Describes a service that has failed clearly more often than this guard allows, even if too few times for a breach.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn find_doubt(
+        &self,
+        before: &[StatsByService],
+        stats: &DrillStats,
+        applies: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        // The callers of a fault's target must fail a few requests.
+        let services = self
+            .guarded_services(&stats.all)
+            .filter(|_| stats.exempt.is_none() && self.promise.limit.is_none());
+        services
+            .filter(|(service, _)| applies(service))
+            .find_map(|(service, counts)| {
+                let (misses, total) = (counts.slo_misses(None), counts.slo_total(None));
+                let allowed = self
+                    .baseline_miss_ratio(service, before, Some(total))
+                    .unwrap_or(1.0 - self.promise.part);
+                (misses >= MAJORITY_MISSES_MIN && is_clear_violation(misses, total, allowed))
+                    .then(|| format!("{service}: {misses} of {total} requests failed"))
+            })
     }
 
     /// Detects a busy service whose requests all hang. Clients that wait for each response then send no more, so the

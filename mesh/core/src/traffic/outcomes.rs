@@ -95,11 +95,15 @@ impl RequestStats {
     /// The part of the client errors that exceeds the highest of the `usual` rates, if there clearly is one.
     #[doc(hidden)]
     pub fn excess_client_errors<'a>(&self, usual: impl Iterator<Item = &'a Self>) -> Option<f64> {
-        let rate = |it: &Self| ClientErrorRate {
-            errors: it.client_errors.into(),
-            responses: it.served() as f64 + f64::from(it.client_errors),
-        };
-        rate(self).excess_over(usual.map(rate).reduce(ClientErrorRate::max)?)
+        self.client_error_rate()
+            .excess_over(usual.map(Self::client_error_rate).reduce(ClientErrorRate::max)?)
+    }
+
+    pub(super) fn client_error_rate(&self) -> ClientErrorRate {
+        ClientErrorRate {
+            errors: self.client_errors.into(),
+            responses: self.served() as f64 + f64::from(self.client_errors),
+        }
     }
 
     /// Counts this part of the client errors as failures.

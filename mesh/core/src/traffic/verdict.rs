@@ -136,8 +136,42 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
         Some(unmeasured) if judgment.0 != FAILED => {
             build_judgment(INCONCLUSIVE, "no-measurements", format!("not measured: {unmeasured}"))
         }
+        None if judgment.0 == SUCCEEDED => find_doubt(evidence).map_or(judgment, |doubt| {
+            build_judgment(
+                INCONCLUSIVE,
+                "no-traffic",
+                format!("{doubt}, which neither passes nor fails the drill"),
+            )
+        }),
         _ => judgment,
     }
+}
+
+/// A sign of harm that is too weak to fail a drill, and too strong for a proof.
+fn find_doubt(evidence: &DrillEvidence<'_>) -> Option<String> {
+    let DrillEvidence {
+        guards,
+        baseline,
+        stats,
+        ..
+    } = *evidence;
+    let describe_rise = |(service, counts): (&String, &RequestStats)| {
+        let (usual, rate) = (
+            baseline.first()?.get(service)?.client_error_rate(),
+            counts.client_error_rate(),
+        );
+        let [from, to] = [usual, rate].map(|it| it.share() * 100.0);
+        // Traffic may have changed just before the drill.
+        let has_risen = rate.exceeds(usual, 0.5)
+            && rate.share() > baseline.last()?.get(service)?.client_error_rate().share() + 0.01;
+        has_risen.then(|| format!("{service}: 4xx responses rose from {from:.0} % to {to:.0} %"))
+    };
+    let of_guard = guards
+        .iter()
+        .find_map(|guard| guard.find_doubt(baseline, stats, |_| true));
+    of_guard
+        .or_else(|| build_default_guard().find_doubt(baseline, stats, |service| has_default_guard(guards, service)))
+        .or_else(|| stats.all.iter().find_map(describe_rise))
 }
 
 /// The services that violated a guard or the default success rate. In the latter case the breach names no guard.

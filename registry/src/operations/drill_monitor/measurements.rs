@@ -246,6 +246,7 @@ impl DrillMonitor {
             let breach = breach.or_else(|| guard.find_breaches(baseline, stats, GuardWindow::Whole).next());
             let (state, text) = match (breach, guard.describe_worst(stats)) {
                 (Some(breach), _) => ("breached", format!("{}: {}", breach.service, breach.measured)),
+                (None, Some(text)) if guard.find_doubt(baseline, stats, |_| true).is_some() => ("no-data", text),
                 (None, Some(text)) => ("ok", text),
                 (None, None) => ("no-data", String::new()),
             };

@@ -26,6 +26,8 @@ const BASELINE_TIME: Duration = Duration::from_secs(5);
 const START_INTERVAL: Duration = Duration::from_millis(100);
 /// A run hangs if it takes this many times as long as the longest that passed, and longer than the baseline.
 const HANG_FACTOR: u32 = 10;
+/// The same for a run that the end of the drill cuts off, which cannot pass any more.
+const HANG_FACTOR_AT_END: u32 = 3;
 
 /// A command that is repeated as long as it succeeds. Dropping this stops it.
 pub(super) struct DrillJudgeCommand<'a> {
@@ -68,10 +70,13 @@ impl<'a> DrillJudgeCommand<'a> {
     ) -> CliResult<pb::DrillRun> {
         let mut failure = None;
         let judging = async {
-            failure = timeout(length, self.repeat_until_failure()).await.ok();
+            failure = timeout(length, self.repeat_until_failure())
+                .await
+                .ok()
+                .or_else(|| self.find_hang_at_end());
             let text = failure.clone().unwrap_or_else(|| match self.passes {
                 0 => format!("{} ran throughout, so it gave no exit status", self.program),
-                passes => format!("{} passed {passes} of {passes} runs", self.program),
+                passes => format!("{} passed {passes} of {passes} finished runs", self.program),
             });
             drop(self);
             if registry.report_command(text, failure.is_some()).await.is_err() && failure.is_some() {
@@ -93,6 +98,15 @@ impl<'a> DrillJudgeCommand<'a> {
             set_verdict(&mut run, FAILED, build_verdict("command", text));
         }
         Ok(run)
+    }
+
+    fn find_hang_at_end(&self) -> Option<String> {
+        let (limit, elapsed) = (
+            BASELINE_TIME.max(self.longest_pass? * HANG_FACTOR_AT_END),
+            self.started.elapsed(),
+        );
+        (self.running.is_some() && elapsed > limit)
+            .then(|| format!("{} did not finish within {} s", self.program, elapsed.as_secs()))
     }
 
     /// Cancel-safe: the next call waits for the same process.

@@ -47,7 +47,11 @@ pub(super) fn build_blocks(run: &pb::DrillRun, rows_max: usize) -> Vec<ReportBlo
         ));
         for (title, mut table, if_empty) in [
             ("Services", build_service_table(measured), ""),
-            ("Guards", build_guard_table(measured), "this drill had no guards"),
+            (
+                "Guards",
+                build_guard_table(measured),
+                "none but the default success rate",
+            ),
         ] {
             let more = table.truncate(rows_max);
             blocks.push(Table(title, table, if_empty));

@@ -88,6 +88,7 @@ fn already_failing_service_breaches_only_when_much_worse() {
         ([150, 1_000], 1_000, false),
         ([600, 600], 1_000, true),
         ([9, 9], 11, true),
+        ([150, 0], 200, true),
     ] {
         let breach = evaluate_guards(
             &guards,

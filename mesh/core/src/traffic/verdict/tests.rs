@@ -111,7 +111,21 @@ fn drill_fails_unless_its_requests_were_served() {
         ("all served", 0.0, 0, errors(0), PASSED),
         ("1 % failed", 0.0, 0, errors(6), PASSED),
         ("more failed", 0.0, 0, errors(7), NOT_SERVED),
-        ("a few of few failed", 0.0, 0, build_counts(30, 3, "500"), PASSED),
+        ("a few of few failed", 0.0, 0, build_counts(30, 3, "500"), NO_TRAFFIC),
+        (
+            "the same under a strict guard",
+            99.9,
+            0,
+            build_counts(30, 4, "500"),
+            NO_TRAFFIC,
+        ),
+        (
+            "the same under a lenient guard",
+            80.0,
+            0,
+            build_counts(30, 4, "500"),
+            PASSED,
+        ),
         ("most of few failed", 0.0, 0, build_counts(4, 3, "500"), NOT_SERVED),
         ("the only request failed", 0.0, 0, build_counts(1, 1, "500"), NO_TRAFFIC),
         ("T1: all hang", 99.0, 0, build_hanging(0, 300), NOT_SERVED),
@@ -293,4 +307,20 @@ fn open_connections_are_named_and_fail_only_a_drain() {
     case.expect("reopened", PASSED);
     case.streams.reopened = 0;
     case.expect("not reopened", NO_TRAFFIC);
+}
+
+#[test]
+fn likely_rise_of_client_errors_is_no_proof() {
+    let refusing = |client_errors| RequestStats {
+        client_errors,
+        ..build_counts(600, 0, "500")
+    };
+    for (during, expected) in [(195, PASSED), (240, NO_TRAFFIC)] {
+        let case = Case {
+            before: refusing(180),
+            services: vec![(PAY, refusing(during))],
+            ..Case::new()
+        };
+        case.expect(&format!("{during} of 600"), expected);
+    }
 }
