@@ -151,7 +151,7 @@ impl RequestResult {
     #[doc(hidden)]
     #[must_use]
     pub fn is_client_error(self) -> bool {
-        self.reason.is_none() && matches!((self.status, self.grpc), (400..500, _) | (_, Some(3 | 5..=12 | 16)))
+        self.reason.is_none() && matches!((self.status, self.grpc), (400..500, _) | (_, Some(1 | 3 | 5..=12 | 16)))
     }
 
     /// Whether the application responded, but its response could not be forwarded.

@@ -42,8 +42,7 @@ pub struct AttemptSequence<E> {
     /// An endpoint may have processed the request.
     pub maybe_processed: bool,
     has_response: bool,
-    /// The first attempt tries its kind in another tier.
-    is_kind_trial: bool,
+
     avoid: RetryEndpointExclusion,
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
     stays_in_region: Option<bool>,
@@ -73,7 +72,7 @@ impl<E> Default for AttemptSequence<E> {
             was_redirected: false,
             maybe_processed: false,
             has_response: false,
-            is_kind_trial: false,
+
             avoid: RetryEndpointExclusion::Nothing,
             stays_in_region: None,
             shed: 0,
@@ -192,6 +191,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     /// Picks the endpoint for the next attempt of a TCP connection.
     pub fn next_untried_endpoint(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
         let avoid = match self.tried.first().cloned() {
+            Some(first) if self.shed > 0 || self.alternative.is_some() => return self.pick_for_retry(balancer, &first),
             _ if self.attempts_left() == 0 => return None,
             Some(first) => self.retry_avoidance(balancer, &first),
             None => RetryEndpointExclusion::Nothing,
@@ -201,9 +201,10 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
 
     /// Picks the endpoint for the first attempt of a request.
     pub fn first_endpoint(&mut self, balancer: &LoadBalancer<E>, kind: impl FnOnce() -> RequestKind) -> Option<Arc<E>> {
-        let trial = balancer.pick_for_trial(kind);
-        self.is_kind_trial = trial.is_some();
-        trial.cloned().or_else(|| self.next_endpoint(balancer))
+        balancer
+            .pick_for_trial(kind)
+            .cloned()
+            .or_else(|| self.next_endpoint(balancer))
     }
 
     /// Takes back a trial, a probe or spillover that another region has refused, because the client's own region would have
@@ -221,8 +222,12 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
 
         let full = self.last_resort.take_if(|it| !it.is_in_region_of(remote));
         self.offers_spillover &= full.is_none();
-        let is_trial = self.tried.len() == 1 && (self.is_kind_trial || balancer.is_on_trial(remote));
-        self.alternative = full.or_else(|| is_trial.then(|| balancer.pick_local(self.key))?.cloned());
+        let belongs_home = self.broken.is_none() && balancer.is_standby(remote);
+        self.alternative = full.or_else(|| {
+            belongs_home
+                .then(|| balancer.pick_local(self.key, &self.tried))?
+                .cloned()
+        });
         self.alternative.is_some()
     }
 

@@ -183,7 +183,7 @@ impl OutcomeController {
         now: MonotonicTime,
     ) -> Vec<OutcomeEvent> {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.updated_at, now));
-        self.count_unusual_refusals();
+        self.count_unusual_refusals(elapsed);
         let histories = self.merge_pool(pool, now);
         let all = OutcomeHistory::sum(histories.values());
         let pooled_rate = f64::from(all.within(POOLED_RATE_TIME).total()) / POOLED_RATE_TIME.as_secs_f64();
@@ -245,15 +245,13 @@ impl OutcomeController {
         (loss.probability(|rate| rate < USABLE_LOSS_MAX) > 0.5).then_some((loss.mean() * 10.0) as u8)
     }
 
-    /// Whether much traffic goes to another tier that loses requests, so that the endpoints of this one should return at once.
+    /// Whether another tier loses requests or any is full, so that the endpoints of this one should return at once.
     #[doc(hidden)]
     #[must_use]
     pub fn is_missed(&self, tier: &TierKey) -> bool {
-        let mut others = self
-            .tiers
-            .iter()
-            .filter(|it| it.0.key != *steered_tier(tier, self.is_hashed));
-        others.any(|(tier, state)| tier.share > 0.25 && state.failing_since.is_some())
+        let key = steered_tier(tier, self.is_hashed);
+        let mut tiers = self.tiers.iter();
+        tiers.any(|(other, it)| other.key != *key && it.failing_since.is_some() || it.is_shedding(self.updated_at))
     }
 
     /// Whether a tier is diverted, and loses nearly all requests.
@@ -325,7 +323,9 @@ impl OutcomeController {
     #[must_use]
     pub fn stall_timeouts(&self, id: &EndpointId) -> Option<&StallTimeouts> {
         // Where all responses are late, those that wait may be long polls.
-        let is_prompt = |(_, it): &(_, TierState)| it.steering.diverted.is_none() && it.estimate.slow() < 0.5;
+        let is_prompt = |(_, it): &(_, TierState)| {
+            it.steering.diverted.is_none() && it.estimate.slow() < 0.5 && !it.estimate.is_down()
+        };
         Some(&self.endpoints.get(id)?.judgment.stalls)
             .filter(|stalls| !stalls.is_empty() && self.tiers.iter().any(is_prompt))
     }

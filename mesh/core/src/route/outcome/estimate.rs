@@ -23,6 +23,8 @@ const PRIOR: [f64; LEVELS] = [
 const OTHER_DEGREE: f64 = 0.3;
 /// A smaller difference between two loss rates is not worth a longer way.
 const LOSS_MARGIN: f64 = 0.015;
+/// A tier that loses this much is down, not overloaded. Failing fast does not make it a better place.
+const OUTAGE_LOSS: f64 = 0.8;
 /// A tier is slow if this many of its responses are late. It is high, because many services have some slow requests.
 const SLOW_RATE: f64 = 0.7;
 
@@ -145,6 +147,10 @@ impl TierEstimate {
         self.loss.probability(|rate| rate > RATES[0] + LOSS_MARGIN)
     }
 
+    pub(super) fn is_down(&self) -> bool {
+        self.loss.mean() > OUTAGE_LOSS
+    }
+
     /// The probability that most of its responses are late.
     pub(super) fn slow(&self) -> f64 {
         self.lateness.probability(|rate| rate >= SLOW_RATE)
@@ -155,7 +161,7 @@ impl TierEstimate {
         // Neighboring rates are not told apart, because a true rate between them would look like either.
         let is_clearly_lower = |own: f64, other: f64| other < own - LOSS_MARGIN && other < (own * 0.6).max(own - 0.2);
         let fewer = self.loss.compare(&other.loss, is_clearly_lower);
-        if !counts_latency {
+        if !counts_latency || self.is_down() && other.is_down() {
             return fewer;
         }
         let no_more = self

@@ -89,6 +89,10 @@ impl OutcomeHistory {
         self.0[period_of(age).min(PERIODS)..].fill(OutcomeCounts::default());
     }
 
+    pub(super) fn total(&self) -> OutcomeCounts {
+        self.cumulative().last().unwrap_or_default()
+    }
+
     /// Sums the periods up to the one of `age`.
     pub(super) fn within(&self, age: Duration) -> OutcomeCounts {
         self.cumulative().take(period_of(age) + 1).last().unwrap_or_default()

@@ -16,8 +16,8 @@ const KIND_RETENTION: Duration = Duration::from_secs(900);
 /// settles above the median.
 const RISE_TIME: Duration = Duration::from_secs(40);
 const FALL_TIME: Duration = Duration::from_secs(80);
-/// Time constant with which the longest wait is forgotten.
-const TAIL_TIME: Duration = Duration::from_secs(120);
+/// Time constant with which the longest wait, or the usual rate of refusals, is forgotten.
+pub(super) const TAIL_TIME: Duration = Duration::from_secs(120);
 
 /// The requests with one method, path and set of query parameters. Values, and segments that look like identifiers,
 /// do not count.

@@ -15,6 +15,8 @@ use crate::{
     view::View,
 };
 
+use crate::traffic::client_errors::ClientErrorRate;
+
 /// A tier is diverted once another is this likely to be better, and restored once none is likelier than that.
 const DIVERT_PROBABILITY: f64 = 0.99;
 const RESTORE_PROBABILITY: f64 = 0.1;
@@ -28,8 +30,7 @@ const OVERLOAD_PATIENCE: Duration = Duration::from_millis(2_500);
 const OVERLOAD_REJECTIONS: f32 = 12.0;
 /// For this long after a request was returned, a tier's latency is left to the servers' proxies.
 const SHEDDING_TIME: Duration = Duration::from_secs(5);
-/// A tier that loses this much is down, not overloaded.
-const OUTAGE_LOSS: f64 = 0.8;
+
 /// A problem is reported once it has lasted this long, and until this long after its last bad request.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 pub(super) const REPORT_TIME: Duration = Duration::from_secs(15);
@@ -121,6 +122,7 @@ pub(super) struct TierState {
     pub(super) phase: TierPhase,
     pub(super) history: OutcomeHistory,
     pub(super) estimate: TierEstimate,
+    pub(super) usual_refusals: ClientErrorRate,
     /// Several of its endpoints fail requests, or its only one does. Ejecting them would only move the errors.
     pub(super) has_shared_errors: bool,
     /// One of its endpoints serves requests and loses none.
@@ -160,10 +162,13 @@ impl TierState {
             None => (probability > 0.5).then_some(now),
         };
         self.failing_since = track(self.failing_since, estimate.failing());
-        let is_shedding = self.shed_at.is_some_and(|at| now < at + SHEDDING_TIME);
-        let is_down = estimate.loss.mean() > OUTAGE_LOSS;
-        self.down_since = self.failing_since.filter(|_| is_down).or(self.down_since);
-        self.slow_since = track(self.slow_since, estimate.slow()).filter(|_| !is_shedding && !is_down);
+        self.down_since = self.failing_since.filter(|_| estimate.is_down()).or(self.down_since);
+        self.slow_since =
+            track(self.slow_since, estimate.slow()).filter(|_| !self.is_shedding(now) && !estimate.is_down());
+    }
+
+    pub(super) fn is_shedding(&self, now: MonotonicTime) -> bool {
+        self.shed_at.is_some_and(|at| now < at + SHEDDING_TIME)
     }
 
     /// Whether several attempts have just become late, and none has succeeded since.
@@ -181,7 +186,7 @@ impl TierState {
     pub(super) fn problem_since(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let failing = self.failing_since.filter(|since| {
             let recent = self.history.within(now.saturating_sub(*since) + OVERLOAD_PATIENCE);
-            let may_be_overloaded = recent.rejected * 2.0 > recent.lost() && self.estimate.loss.mean() < OUTAGE_LOSS;
+            let may_be_overloaded = recent.rejected * 2.0 > recent.lost() && !self.estimate.is_down();
             !may_be_overloaded || now >= *since + OVERLOAD_PATIENCE && recent.rejected >= OVERLOAD_REJECTIONS
         });
         failing.or(self.slow_since.filter(|_| self.is_slow(now)))
@@ -192,7 +197,7 @@ impl TierState {
         let mut sums = self.history.cumulative();
         let latest = sums.find(|sum| sum.lost() >= 5.0);
         match self.failing_since {
-            Some(_) => latest.unwrap_or_else(|| self.history.within(Duration::MAX / 2)).cause(),
+            Some(_) => latest.unwrap_or_else(|| self.history.total()).cause(),
             None => DegradedCause::Slow,
         }
     }
@@ -228,7 +233,7 @@ impl TierState {
 
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
-        let is_partial = self.failing_since.is_some() && self.estimate.loss.mean() < OUTAGE_LOSS;
+        let is_partial = self.failing_since.is_some() && !self.estimate.is_down();
         let needed = match is_partial && self.phase != TierPhase::Diverted {
             true => PARTIAL_FAILURE_PROBABILITY,
             false => DIVERT_PROBABILITY,

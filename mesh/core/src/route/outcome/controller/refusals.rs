@@ -14,24 +14,27 @@ use crate::{
     traffic::client_errors::ClientErrorRate,
 };
 
+use crate::route::outcome::kind::TAIL_TIME;
+use std::time::Duration;
+
 /// The latest responses of the preferred tier that show what is usual, if it has had fewer in the span being compared.
 const USUAL_RESPONSES: f64 = 200.0;
 
 impl OutcomeController {
     /// Counts as failed what other tiers refuse beyond the rate of the preferred one. That tier's own refusals move nothing.
-    pub(super) fn count_unusual_refusals(&mut self) {
+    pub(super) fn count_unusual_refusals(&mut self, elapsed: Duration) {
         let mut preferred = None;
-        for (tier, _) in &self.tiers {
+        for (tier, state) in &mut self.tiers {
             let endpoints = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
             let history = OutcomeHistory::sum(endpoints.map(|it| &it.judgment.history));
-            let Some(preferred) = &preferred else {
-                preferred = Some(history).filter(|it| it.0.iter().any(|counts| refusals(*counts).responses > 0.0));
+            let Some((preferred, usual)) = &preferred else {
+                state.usual_refusals = update_usual(state.usual_refusals, &history, elapsed);
+                preferred = Some((history, state.usual_refusals)).filter(|(_, usual)| usual.responses >= 1.0);
                 continue;
             };
-            let Some((oldest, part)) = find_excess(&history, preferred) else {
+            let Some((oldest, part)) = find_excess(&history, preferred, *usual) else {
                 continue;
             };
-
             for (id, _) in &tier.endpoints {
                 let endpoint = self.endpoints.get_mut(id).into_iter();
                 for counts in endpoint.flat_map(|it| &mut it.judgment.history.0[..=oldest]) {
@@ -98,25 +101,39 @@ fn fail_client_errors(counts: &mut OutcomeCounts, part: f32) {
     counts.failed += failed;
 }
 
-/// The oldest period of the longest span in which a tier has refused too much, and the part of its refusals that is too much.
-fn find_excess(tier: &OutcomeHistory, preferred: &OutcomeHistory) -> Option<(usize, f64)> {
-    let has_refusals = |counts: &OutcomeCounts| refusals(*counts).errors > 0.0;
-    let oldest = tier.0.iter().rposition(has_refusals)?;
-    // A quiet client could never show a significant difference.
-    if !preferred.0.iter().any(has_refusals) {
-        return Some((oldest, 1.0));
-    }
+/// The rate of a tier's latest responses. The earlier one fades slowly, because a hang pushes them out of the windows.
+fn update_usual(earlier: ClientErrorRate, history: &OutcomeHistory, elapsed: Duration) -> ClientErrorRate {
+    let enough = history
+        .cumulative()
+        .map(refusals)
+        .find(|it| it.responses >= USUAL_RESPONSES);
+    let (all, left) = (refusals(history.total()), (-elapsed.div_duration_f64(TAIL_TIME)).exp());
+    let faded = ClientErrorRate {
+        errors: earlier.errors * left,
+        responses: earlier.responses * left,
+    };
+    enough.unwrap_or(if all.responses >= faded.responses { all } else { faded })
+}
 
-    let [own, usual] = [tier, preferred].map(|it| Vec::from_iter(it.cumulative().map(refusals)));
-    let enough = usual
-        .iter()
-        .position(|it| it.responses >= USUAL_RESPONSES)
-        .unwrap_or(usual.len() - 1);
-    let mut periods = (0..=oldest).rev().filter(|period| has_refusals(&tier.0[*period]));
-    periods.find_map(|period| {
+/// The oldest period of the longest span in which a tier has refused too much, and the part of its refusals that are losses.
+fn find_excess(tier: &OutcomeHistory, preferred: &OutcomeHistory, usual: ClientErrorRate) -> Option<(usize, f64)> {
+    let spans = tier.cumulative().zip(preferred.cumulative()).enumerate();
+    let spans = spans.filter(|(period, _)| refusals(tier.0[*period]).errors > 0.0);
+    let excesses = spans.filter_map(|(period, (own, preferred))| {
+        let (own, usual) = (refusals(own), usual.max(refusals(preferred)));
+        // A quiet client could never show a significant difference.
+        let serves_nothing =
+            own == refusals(tier.total()) && own.share() >= 1.0 && usual.share().powf(own.errors) < 0.1;
+        // A tier that refuses everything is as bad as one that fails everything, whatever share is usual.
+        let part = || Some(own.excess_over(usual)? / (1.0 - usual.share()));
         Some((
             period,
-            own[period].excess_over(usual[period.max(enough)].max(usual[period]))?,
+            if serves_nothing || usual.errors <= 0.0 {
+                1.0
+            } else {
+                part()?
+            },
         ))
-    })
+    });
+    excesses.last()
 }
