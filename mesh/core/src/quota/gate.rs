@@ -158,8 +158,9 @@ impl<W> AdmissionGate<W> {
             waiters.retain(|(waiter, ..)| !has_left(waiter));
             waiters.reserve(waiters.len());
         }
-        // A request is returned at once if its turn is not expected within half of its hold.
-        let is_in_time = (waiters.len() as f64) < hold.as_secs_f64() * capacity / 2.0;
+        // A request is returned at once if its turn is not expected within half of its hold. A limit from rejections may be
+        // far too low, so the wait for its next free place counts too.
+        let is_in_time = waiters.len() as f64 + f64::from(rejects) / 2.0 < hold.as_secs_f64() * capacity / 2.0;
         let hold = match caller.fallback {
             Fallback::None if is_guest => {
                 Some(GUEST_HOLD.max(Duration::from_secs_f64(self.queue_limit.service_time() * 2.0)))
@@ -213,7 +214,8 @@ impl<W> AdmissionGate<W> {
         };
         match outcome {
             AttemptOutcome::Rejected if is_immediate() => {
-                self.rejection_limit.record_rejected(call, admission.is_excess, now)
+                let is_expected = self.queue_limit.estimate.is_always_rejected(kind) || admission.is_excess;
+                self.rejection_limit.record_rejected(call, is_expected, now);
             }
             // It has passed no queue.
             AttemptOutcome::Failed if is_immediate() => {}

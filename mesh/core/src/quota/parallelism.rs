@@ -47,6 +47,8 @@ const DRIFT_MAX: f32 = 7.0;
 /// Such changes are rare, so each response from this sum on costs extra.
 const DRIFT_SUSPECT: f32 = 5.0;
 const DRIFT_COST: f32 = 4.0;
+/// An overloaded application serves some requests of each kind between so many rejections.
+const REJECTIONS_IN_A_ROW: u8 = 20;
 
 fn workers_of(candidate: usize) -> f64 {
     match candidate {
@@ -110,10 +112,13 @@ struct KindModel {
     /// In seconds. Unlike the fits, it follows the slower responses if there are two sorts.
     mean_service_time: f32,
     role: KindRole,
+    /// Its rejections since its last response.
+    rejections: u8,
 }
 
 impl KindModel {
     fn record(&mut self, concurrency: f32, latency: f32) {
+        self.rejections = 0;
         let (concurrency, latency) = (concurrency.ln(), latency.max(1e-6).ln());
         let stretches = LOG_WORKERS.map(|workers| (concurrency - workers).max(0.0));
         let error = ((latency - stretches[self.best] - self.fits[self.best].log_service_time) / self.noise)
@@ -177,11 +182,23 @@ impl ParallelismEstimate {
         }
     }
 
+    /// Counts a rejection, and returns whether its kind gets nothing else. That is an error, and no sign of overload.
+    pub(super) fn is_always_rejected(&mut self, kind: RequestKind) -> bool {
+        self.find_model(kind).is_none_or(|model| {
+            model.rejections = model.rejections.saturating_add(1);
+            model.rejections > REJECTIONS_IN_A_ROW
+        })
+    }
+
+    fn find_model(&mut self, kind: RequestKind) -> Option<&mut KindModel> {
+        let known = self.kinds.iter().position(|model| model.kind == kind);
+        self.kinds.get_mut(known.unwrap_or(KINDS_MAX - 1))
+    }
+
     /// Whether a response is too fast for its kind to have needed a worker, as a cache hit is. Call it before
     /// [`Self::record`], and leave such a response out.
     pub(super) fn filter_instant(&mut self, kind: RequestKind, concurrency: u32, latency: f64) -> bool {
-        let known = self.kinds.iter().position(|model| model.kind == kind);
-        let Some(model) = self.kinds.get_mut(known.unwrap_or(KINDS_MAX - 1)) else {
+        let Some(model) = self.find_model(kind) else {
             return false;
         };
         let service_time = latency / (f64::from(concurrency) / workers_of(model.best)).max(1.0);
@@ -216,6 +233,7 @@ impl ParallelismEstimate {
                 noise: NOISE_INITIAL,
                 mean_service_time: latency as f32,
                 role: KindRole::Uncounted,
+                rejections: 0,
             });
         }
         let at = known.unwrap_or(self.kinds.len() - 1);

@@ -102,7 +102,7 @@ pub(super) struct RejectionLimit {
     accepted: f64,
     rejected: f64,
     strikes: u32,
-    /// The accepted requests per second at which the rejections were errors.
+    /// The requests per second at which the rejections were errors.
     paused_rate: Option<f64>,
     paused_until: Duration,
 }
@@ -172,10 +172,14 @@ impl RejectionLimit {
         self.served_at = now;
     }
 
-    /// The rejection of a request that `is_excess` was expected, and says nothing new.
-    pub(super) fn record_rejected(&mut self, call: AdmittedCall, is_excess: bool, now: Duration) {
+    /// A rejection that `is_expected` says nothing new.
+    pub(super) fn record_rejected(&mut self, call: AdmittedCall, is_expected: bool, now: Duration) {
+        // A pause counts all arrivals, because overload does not raise the accepted ones.
+        if self.is_paused(now) {
+            return;
+        }
         self.accepted -= 1.0;
-        if is_excess || self.is_paused(now) || self.latency <= 0.0 || self.is_stalled_since(self.served_at, now) {
+        if is_expected || self.latency <= 0.0 || self.is_stalled_since(self.served_at, now) {
             return;
         }
         let others = f64::from(call.concurrency) - 1.0;
