@@ -53,13 +53,13 @@ impl InboundHandler {
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         let can_repeat = body.is_end_stream() && call.head.method.is_idempotent() && !delivery.is_retry;
-        let mut pooled = self.application.take_idle(!can_repeat);
+        let pooled = self.application.take_idle(!can_repeat);
+        let mut was_pooled = pooled.is_some();
+        let mut connection = match pooled {
+            Some(connection) => connection,
+            None => self.application.connect_http1().await?,
+        };
         loop {
-            let was_pooled = pooled.is_some();
-            let mut connection = match pooled.take() {
-                Some(connection) => connection,
-                None => self.application.connect_http1().await?,
-            };
             let (to, end_of_stream) = (&mut connection.writer, body.is_end_stream());
             let may_keep = to.write_request_head(&call.head, end_of_stream, None);
             let mut upload = BodyTransfer::for_body(&body);
@@ -70,12 +70,16 @@ impl InboundHandler {
             let (mut head, mut response_body) = match result {
                 // The application closed the idle connection just as it was reused; retry on a new one. If its own
                 // request has failed meanwhile, it has more likely crashed on that.
-                Err(ExchangeError::Upstream(BodyError::Closed | BodyError::Io(_)))
+                Err(ExchangeError::Upstream(error @ (BodyError::Closed | BodyError::Io(_))))
                     if was_pooled
                         && can_repeat
                         && !self.local.shared.telemetry.has_outbound_trouble_since(delivery.arrival) =>
                 {
-                    respond.summary.is_resent = true;
+                    // If it accepts no new connection, this request may have crashed it.
+                    let Ok(fresh) = Box::pin(self.application.connect_http1()).await else {
+                        return Err(DeliveryError::NoResponse(error));
+                    };
+                    (connection, was_pooled, respond.summary.is_resent) = (fresh, false, true);
                     continue;
                 }
                 result => result?,
