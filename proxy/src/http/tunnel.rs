@@ -1,6 +1,7 @@
 //! The connection between two proxies that carries one TCP connection: the status byte of `isthmus-tcp/1`, and a stream
 //! that fails when its path is dead.
 
+mod first_response;
 mod transport;
 
 use std::{
@@ -14,6 +15,7 @@ use std::{
 use mesh::{
     identity::Alpn,
     net::{close::deliver_on_close, listen::reset_on_close, silence::SilenceLimit},
+    route::balance::Fallback,
     runtime::clock,
 };
 use tokio::{
@@ -24,7 +26,11 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-pub(crate) use self::transport::TunnelTransport;
+use self::first_response::TunnelActivity;
+pub(crate) use self::{
+    first_response::{FIRST_MESSAGE_TIME, FirstResponse, FirstResponseWatch, TunnelEnd},
+    transport::TunnelTransport,
+};
 use super::{
     http2::ReadAheadSocket,
     keepalive::ConnectionStatus,
@@ -35,6 +41,23 @@ use super::{
 pub(crate) const ALPN_TUNNEL: Alpn = &[b"isthmus-tcp/1"];
 /// Offered by a client that can read the status. Gateways require `istio`.
 pub(crate) const ALPN_TUNNEL_CLIENT: Alpn = &[b"istio", ALPN_TUNNEL[0]];
+/// Offered instead by a client that lets the server return the connection. The last token is never selected.
+pub(crate) fn spillover_alpn(fallback: Fallback) -> Alpn {
+    const TUNNEL: &[u8] = ALPN_TUNNEL[0];
+    match fallback {
+        Fallback::Nearby => &[b"istio", TUNNEL, b"isthmus-spillover/nearby"],
+        Fallback::Healthy => &[b"istio", TUNNEL, b"isthmus-spillover/healthy"],
+        Fallback::Degraded => &[b"istio", TUNNEL, b"isthmus-spillover/degraded"],
+        Fallback::None => &[b"istio", TUNNEL, b"isthmus-spillover/none"],
+    }
+}
+
+/// The inverse of [`spillover_alpn`].
+pub(crate) fn read_spillover_alpn(hello: &rustls::server::ClientHello<'_>) -> Option<Fallback> {
+    let is_offered = |token: &&[u8]| hello.alpn().into_iter().flatten().any(|it| it == *token);
+    let all = [Fallback::Nearby, Fallback::Healthy, Fallback::Degraded, Fallback::None];
+    all.into_iter().find(|it| spillover_alpn(*it).iter().all(is_offered))
+}
 
 /// The server's answer to a new tunnel. Unless it is `Accepted`, none of the client's bytes reach the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,12 +70,22 @@ pub(crate) enum TunnelStatus {
     Denied = 2,
     /// The endpoint is healthy, but takes no more connections from this client.
     Busy = 3,
+    /// The application has no room.
+    OverCapacity = 4,
+    /// It has a short queue, and the client has another zone.
+    Redirected = 5,
 }
 
 impl TunnelStatus {
     /// A status of a later release counts as `Busy`: the client tries elsewhere and ejects nothing.
     pub(crate) fn from_byte(byte: u8) -> Self {
-        let known = [Self::Accepted, Self::ApplicationDown, Self::Denied];
+        let known = [
+            Self::Accepted,
+            Self::ApplicationDown,
+            Self::Denied,
+            Self::OverCapacity,
+            Self::Redirected,
+        ];
         let found = known.into_iter().find(|status| *status as u8 == byte);
         found.unwrap_or(Self::Busy)
     }
@@ -61,19 +94,9 @@ impl TunnelStatus {
 /// A connection with unacknowledged data is checked at least this often per silence limit, so that a stall is reported
 /// long before the connection fails.
 const CHECKS_PER_LIMIT: u32 = 8;
-/// Only a bulk transfer has more reads and writes without a pause.
-const ACTIVITY_BACKLOG: usize = 32;
 
 /// Called with `true` when a stream's data goes unacknowledged, and with `false` when it flows again.
 type StallObserver = Box<dyn FnMut(bool) + Send + Sync>;
-
-/// A read or write at the client's end of a tunnel.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum TunnelActivity {
-    ServerSent,
-    ServerClosed,
-    ClientSent,
-}
 
 /// A stream to another proxy or an endpoint that fails once the other end has been silent for its limit. An idle stream has no
 /// timer: TCP keepalive watches it.
@@ -129,11 +152,10 @@ impl TunnelStream {
         self.on_stall = Some(Box::new(observer));
     }
 
-    /// Reports all activity until the receiver is dropped or falls behind. The channel closes when the stream is shut down or dropped.
-    pub(crate) fn watch_activity(&mut self) -> mpsc::Receiver<TunnelActivity> {
-        let (sender, receiver) = mpsc::channel(ACTIVITY_BACKLOG);
+    pub(crate) fn watch_first_response(&mut self, end: TunnelEnd) -> FirstResponseWatch {
+        let (sender, watch) = FirstResponseWatch::new(end);
         self.on_activity = Some(sender);
-        receiver
+        watch
     }
 
     fn record_activity(&mut self, activity: TunnelActivity) {
@@ -206,8 +228,9 @@ impl AsyncRead for TunnelStream {
         let room = into.remaining();
         let read = ready!(Pin::new(&mut this.io).poll_read(cx, into));
         this.record_activity(match into.remaining() < room {
-            true => TunnelActivity::ServerSent,
-            false => TunnelActivity::ServerClosed,
+            true => TunnelActivity::Read,
+            false if read.is_ok() => TunnelActivity::ReadEnd,
+            false => TunnelActivity::ReadError,
         });
         Poll::Ready(read)
     }
@@ -227,7 +250,7 @@ impl AsyncWrite for TunnelStream {
         this.start_checks();
         this.check_path(cx)?;
         let written = ready!(Pin::new(&mut this.io).poll_write_vectored(cx, parts));
-        this.record_activity(TunnelActivity::ClientSent);
+        this.record_activity(TunnelActivity::Wrote);
         Poll::Ready(written)
     }
 

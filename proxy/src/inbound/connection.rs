@@ -38,6 +38,8 @@ pub(super) enum InboundConnectionError {
     Application(mesh::net::dial::DialError),
     #[error("error injected by a drill")]
     Injected,
+    #[error("the application is at its concurrency limit (inbound.adaptive_concurrency)")]
+    Returned { is_redirected: bool },
     #[error("HTTP/2: {0}")]
     Http2(#[from] h2::Error),
     #[error(transparent)]

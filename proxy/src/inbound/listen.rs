@@ -15,6 +15,7 @@ use mesh::{
         close::reset_after_delivery,
         listen::{BoundedAcceptor, ConnectionSlot, original_destination},
     },
+    route::balance::Fallback,
     runtime::clock,
 };
 use rustls_pki_types::CertificateDer;
@@ -32,7 +33,7 @@ use super::{
     deliver::InboundHandler,
     plain, pod_port,
     settings::{InboundService, ServedPort},
-    tunnel::{refuse_tunnel, serve_tunnel},
+    tunnel::{TunnelRequest, refuse_tunnel, serve_tunnel},
 };
 use crate::{
     http::{
@@ -43,7 +44,7 @@ use crate::{
         memory::FlowControlWindows,
         mux,
         rarely_ready::RarelyReady,
-        tunnel::ALPN_TUNNEL,
+        tunnel::{ALPN_TUNNEL, read_spillover_alpn},
     },
     telemetry::{DEPLOYMENT_LABEL, EdgeMetrics, InboundLoadCounter, WorkloadLabels},
 };
@@ -119,6 +120,8 @@ struct AdmittedConnection {
     port: ServedPort,
     origin: ConnectionAttributes,
     windows: FlowControlWindows,
+    /// Set if the client lets its TCP connection wait for room, or be returned.
+    fallback: Option<Fallback>,
 }
 
 async fn serve_inbound_connection(
@@ -189,7 +192,13 @@ async fn serve_admitted_connection(
             return Box::pin(serve_mesh_http(caller, stream, admitted.windows, replaced)).await;
         }
         let (load, service) = (shared.telemetry.inbound_load(&service), Some(&service));
-        Box::pin(serve_tunnel(shared, stream, &id, service, &origin, &edge.flow, &load)).await
+        let request = TunnelRequest {
+            caller: &id,
+            service,
+            origin: &origin,
+            fallback: admitted.fallback,
+        };
+        Box::pin(serve_tunnel(shared, stream, request, &edge.flow, &load)).await
     };
     tokio::select! {
         biased; // a client that was revoked during admission gets no request through
@@ -210,13 +219,19 @@ async fn serve_undeclared_port(
     edge: &EdgeMetrics,
 ) -> Result<(), InboundConnectionError> {
     let (load, port) = (InboundLoadCounter::default(), origin.to.port());
+    let request = TunnelRequest {
+        caller,
+        service: None,
+        origin,
+        fallback: None,
+    };
     tokio::select! {
         biased; // no bytes are relayed to an HTTP port
         () = pod_port::wait_until_declared_http(shared, port) => {
             info!(%caller, port, "connection closed: a service now declares the port as HTTP");
             Ok(())
         }
-        served = serve_tunnel(shared, stream, caller, None, origin, &edge.flow, &load) => served,
+        served = serve_tunnel(shared, stream, request, &edge.flow, &load) => served,
     }
 }
 
@@ -285,7 +300,7 @@ async fn handshake_and_admit(
     let (service, port) = found?;
     let hello = start.client_hello();
     let server_name = hello.server_name().map(Box::from);
-    let alpn = select_alpn(&hello, port.protocol);
+    let (alpn, fallback) = (select_alpn(&hello, port.protocol), read_spillover_alpn(&hello));
     let config = shared.identity.server_config(ClientAuth::Required, alpn);
     let began = clock::now();
     let stream = match start.into_stream(config).into_fallible().await {
@@ -327,6 +342,7 @@ async fn handshake_and_admit(
         port,
         origin,
         windows,
+        fallback,
     };
     Ok((stream, Ok(connection)))
 }

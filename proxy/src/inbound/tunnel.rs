@@ -1,10 +1,14 @@
 //! Serves an admitted connection to a TCP port: authorizes it, connects to the application, tells the client the result
 //! and relays. The application sees no connection before the client is authenticated and authorized.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use mesh::{identity::SpiffeId, model::ServiceName};
+use mesh::{
+    identity::SpiffeId,
+    model::ServiceName,
+    route::outcome::{AttemptOutcome, RequestKind},
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
@@ -12,16 +16,24 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 use tracing::{debug, info};
 
-use super::{InboundState, access::ConnectionAttributes, admit::AdmissionError, connection::InboundConnectionError};
+use super::{
+    InboundState,
+    access::ConnectionAttributes,
+    admit::AdmissionError,
+    concurrency::{CallerClass, ConcurrencyGate, ConcurrencyPermit, Fallback, GateEntry},
+    connection::InboundConnectionError,
+};
 use crate::http::{
     http2::ReadAheadSocket,
     relay::{TcpTrafficCounters, begin_relay, relay_streams},
-    tunnel::{ALPN_TUNNEL, TunnelStatus, TunnelStream},
+    tunnel::{ALPN_TUNNEL, FirstResponse, FirstResponseWatch, TunnelEnd, TunnelStatus, TunnelStream},
 };
 use crate::telemetry::InboundLoadCounter;
 
 /// How long a refused client may take to close. Several round trips between distant regions.
 const REFUSAL_LINGER: Duration = Duration::from_secs(2);
+/// A client that has left looks like one that has closed only its sending side, so a longer queue is left to the application.
+const GATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A TCP service that the proxy serves itself, in place of an application.
 pub(crate) trait BuiltinService: Send + Sync {
@@ -38,24 +50,37 @@ pub(crate) struct TunnelClient<'a> {
     pub(crate) counters: &'a TcpTrafficCounters,
 }
 
+/// What an admitted client asks for.
+#[derive(Clone, Copy)]
+pub(super) struct TunnelRequest<'a> {
+    pub(super) caller: &'a SpiffeId,
+    pub(super) service: Option<&'a ServiceName>,
+    pub(super) origin: &'a ConnectionAttributes,
+    /// Without one, the connection passes no gate.
+    pub(super) fallback: Option<Fallback>,
+}
+
 /// What serves an authorized connection.
 enum TunnelBackend<'a> {
-    Application(TcpStream),
+    Application(TcpStream, Option<ConcurrencyPermit<'a>>),
     Builtin(&'a dyn BuiltinService),
 }
 
 pub(super) async fn serve_tunnel(
     shared: &InboundState,
     mut stream: TlsStream<ReadAheadSocket>,
-    caller: &SpiffeId,
-    service: Option<&ServiceName>,
-    origin: &ConnectionAttributes,
+    request: TunnelRequest<'_>,
     counters: &TcpTrafficCounters,
     load: &InboundLoadCounter,
 ) -> Result<(), InboundConnectionError> {
-    let settings = &shared.settings;
-    let connected = connect_application(shared, caller, service, origin).await;
-    if !matches!(connected, Err(InboundConnectionError::Application(_))) {
+    let (settings, TunnelRequest { caller, origin, .. }) = (&shared.settings, request);
+    let is_limited = request.fallback.is_some() && settings.adaptive_concurrency && !shared.capacity.is_declared();
+    let gate = is_limited.then(|| Arc::clone(shared.gates.lock().entry(origin.to).or_default()));
+    let connected = connect_application(shared, request, gate.as_deref()).await;
+    if !matches!(
+        connected,
+        Err(InboundConnectionError::Application(_) | InboundConnectionError::Returned { .. })
+    ) {
         load.count_request();
     }
     let backend = match connected {
@@ -66,7 +91,7 @@ pub(super) async fn serve_tunnel(
         }
     };
     let mut stream = TunnelStream::new(stream, settings.tunnel_silence_max, settings.tunnel_idle);
-    if let TunnelBackend::Application(application) = &backend {
+    if let TunnelBackend::Application(application, _) = &backend {
         // The client may be gone before the relay starts.
         begin_relay(Some(application));
     }
@@ -76,10 +101,10 @@ pub(super) async fn serve_tunnel(
             stream.flush().await?;
         }
         match backend {
-            TunnelBackend::Application(application) => {
-                relay_streams(stream, application, settings.tunnel_idle, counters)
-                    .await
-                    .map(Some)
+            TunnelBackend::Application(application, permit) => {
+                let admitted = permit.map(|permit| (permit, stream.watch_first_response(TunnelEnd::Server)));
+                let relay = relay_streams(stream, application, settings.tunnel_idle, counters);
+                tokio::join!(relay, hold_until_response(admitted)).0.map(Some)
             }
             TunnelBackend::Builtin(service) => {
                 let from = origin.from;
@@ -95,12 +120,41 @@ pub(super) async fn serve_tunnel(
     Ok(())
 }
 
+/// An open connection says nothing about load, so it counts at the gate only until the application responds.
+async fn hold_until_response(admitted: Option<(ConcurrencyPermit<'_>, FirstResponseWatch)>) {
+    if let Some((permit, watch)) = admitted {
+        permit.finish(match watch.wait(false).await {
+            FirstResponse::Arrived => AttemptOutcome::Succeeded,
+            FirstResponse::ServerClosed => AttemptOutcome::Rejected,
+            _ => AttemptOutcome::Ignored,
+        });
+    }
+}
+
+async fn pass_gate(
+    gate: &ConcurrencyGate,
+    caller: CallerClass,
+) -> Result<ConcurrencyPermit<'_>, InboundConnectionError> {
+    let returned = |is_redirected| InboundConnectionError::Returned { is_redirected };
+    match gate.enter(caller, RequestKind::default()) {
+        GateEntry::Admitted(permit) => Ok(permit),
+        GateEntry::Queued(queued) => queued.wait().await.ok_or(returned(false)),
+        GateEntry::Shed => Err(returned(false)),
+        GateEntry::Redirected => Err(returned(true)),
+    }
+}
+
 async fn connect_application<'a>(
     shared: &'a InboundState,
-    caller: &SpiffeId,
-    service: Option<&ServiceName>,
-    origin: &ConnectionAttributes,
+    request: TunnelRequest<'_>,
+    gate: Option<&'a ConcurrencyGate>,
 ) -> Result<TunnelBackend<'a>, InboundConnectionError> {
+    let TunnelRequest {
+        caller,
+        service,
+        origin,
+        fallback,
+    } = request;
     let authorized = shared.authorizer.authorize_connection(origin).await;
     authorized.map_err(|because| AdmissionError::Policy(caller.clone(), because))?;
     if shared.faults.is_active()
@@ -112,9 +166,17 @@ async fn connect_application<'a>(
     if let Some(builtin) = shared.builtin.get().filter(|builtin| Some(builtin.name()) == service) {
         return Ok(TunnelBackend::Builtin(&**builtin));
     }
+    let is_local = caller.trust_domain() == shared.identity.trust_domain();
+    let permit = match gate.zip(fallback) {
+        Some((gate, fallback)) => {
+            let passed = pass_gate(gate, CallerClass { is_local, fallback });
+            tokio::time::timeout(GATE_WAIT_MAX, passed).await.ok().transpose()?
+        }
+        None => None,
+    };
     let application = shared.connect_application(origin).await;
     application
-        .map(TunnelBackend::Application)
+        .map(|application| TunnelBackend::Application(application, permit))
         .map_err(InboundConnectionError::Application)
 }
 
@@ -126,6 +188,8 @@ pub(super) async fn refuse_tunnel(stream: &mut TlsStream<ReadAheadSocket>, error
     let status = match error {
         InboundConnectionError::Application(_) | InboundConnectionError::Injected => TunnelStatus::ApplicationDown,
         InboundConnectionError::Denied(AdmissionError::TooManyConnections(_)) => TunnelStatus::Busy,
+        InboundConnectionError::Returned { is_redirected: false } => TunnelStatus::OverCapacity,
+        InboundConnectionError::Returned { is_redirected: true } => TunnelStatus::Redirected,
         _ => TunnelStatus::Denied,
     };
     // The connection closes either way.

@@ -75,7 +75,7 @@ pub(crate) async fn connect_and_relay(
     let (flow, idle) = (&tunnel.endpoint.edge.flow, shared.settings.load().tunnel_idle);
     flow.received.fetch_add(tunnel.early_bytes as u64, Ordering::Relaxed);
     let relay = Box::pin(relay_streams(&mut *client, tunnel.stream, idle, flow));
-    let (ended, ()) = tokio::join!(relay, record);
+    let ended = route.lifetimes.observe(relay, record).await;
     debug!(?ended, target = route.label, "tunnel ended");
     Ok(())
 }

@@ -94,6 +94,14 @@ impl RetryState {
         Ok(())
     }
 
+    /// Notes that the endpoint of the attempt at this position had no capacity.
+    pub(crate) fn mark_shed(&mut self, attempt: usize) {
+        self.shed_attempts |= u32::try_from(attempt)
+            .ok()
+            .and_then(|at| 1_u32.checked_shl(at))
+            .unwrap_or(0);
+    }
+
     /// The endpoints that had no capacity for the request.
     fn full_endpoints(&self) -> impl Iterator<Item = &Arc<RouteEndpoint>> {
         let tried = (0..u32::BITS).zip(&self.sequence.tried);

@@ -222,6 +222,7 @@ impl RouteBuilder {
             steering.retain_samplers(&balancer);
             balancer.set_trial(&plan, &steering.controller);
         }
+        let lifetimes = last.as_ref().map(|it| Arc::clone(&it.lifetimes)).unwrap_or_default();
         Ok(OutboundRoute {
             label: format!("{}:{}", target.service, target.port),
             table: kept.map_or(newest, |kept| kept.table.clone()),
@@ -234,6 +235,7 @@ impl RouteBuilder {
             level: plan.level,
             exclusion_reason: super::route::describe_exclusions(&plan),
             balancer,
+            lifetimes,
             can_spill: plan.evidence.capacity && plan.candidates().nth(1).is_some(),
             can_take_drained_clients: plan.can_take_drained_clients(),
             keeps_retries_in_region,
@@ -373,7 +375,7 @@ impl RouteBuilder {
                     .telemetry
                     .outbound_metrics(service, target.protocol, Some(endpoint)),
                 standing: route::balance::EndpointStanding::new(candidate, &steering.controller),
-                sampler: target.protocol.is_http().then(|| steering.sampler(id)),
+                sampler: steering.sampler(id),
                 ejects_for_errors: uses_errors && !steering.controller.has_shared_errors(tier),
             })
         }

@@ -44,6 +44,7 @@ pub(crate) struct OutboundRoute {
     pub(crate) balancer: LoadBalancer,
     /// Whether a server's proxy may return requests that exceed the capacity it has learned.
     pub(crate) can_spill: bool,
+    pub(crate) lifetimes: Arc<super::tunnel::ConnectionLifetimes>,
     /// Whether a client whose connection a drill closes would get another endpoint.
     pub(crate) can_take_drained_clients: bool,
     /// All tiers fail alike, so retrying an error in another region would only multiply it.

@@ -104,7 +104,7 @@ impl Router<'_> {
         began: MonotonicTime,
         attempts: &mut RetryState,
     ) -> Option<AttemptError> {
-        let stall = &endpoint.sampler.as_ref()?.stall;
+        let stall = &endpoint.sampler.stall;
         loop {
             stall
                 .timed_out(|| call.kind(), self.local.shared.health.started + began)
@@ -419,8 +419,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     /// Records how long the response took to start, or that the endpoint had no capacity.
     fn record_response_head(&mut self, endpoint: &RouteEndpoint, result: RequestResult, began: MonotonicTime) {
         if result.outcome() == AttemptOutcome::Shed {
-            let at = u32::try_from(self.attempts.sequence.tried.len()).unwrap_or(u32::MAX);
-            self.attempts.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
+            self.attempts.mark_shed(self.attempts.sequence.tried.len());
         }
         // A successful response has just set this time, which saves reading the clock.
         let headers_at = endpoint.upstream.stats.last_response_at();

@@ -113,8 +113,8 @@ impl RouteSteering {
 
     /// Forgets the endpoints that the rebuilt route does not use.
     pub(crate) fn retain_samplers(&mut self, balancer: &LoadBalancer) {
-        let sampled = balancer.all_endpoints().filter(|endpoint| endpoint.sampler.is_some());
-        self.samplers = sampled
+        self.samplers = balancer
+            .all_endpoints()
             .filter_map(|endpoint| self.samplers.remove_entry(&endpoint.upstream.endpoint.id))
             .collect();
     }
@@ -132,7 +132,8 @@ impl RouteSteering {
         let now = health.started.elapsed();
         self.update_rate(requests, now);
         let (idle, is_settled) = (now.saturating_sub(self.requests.1), self.controller.is_settled());
-        if self.samplers.is_empty() || idle > IDLE_TIME {
+        let follows_outcomes = route.target.protocol.is_http() || route.lifetimes.are_short();
+        if !follows_outcomes || self.samplers.is_empty() || idle > IDLE_TIME {
             if !is_settled {
                 self.reset(now);
             }
@@ -223,7 +224,7 @@ impl RouteSteering {
                 .controller
                 .stall_timeouts(&upstream.endpoint.id)
                 .filter(|_| is_left);
-            endpoint.sampler.iter().for_each(|it| it.stall.set_timeouts(timeouts));
+            endpoint.sampler.stall.set_timeouts(timeouts);
         }
     }
 

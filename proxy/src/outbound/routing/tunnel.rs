@@ -3,13 +3,17 @@
 
 mod connector;
 mod early_data;
+mod lifetime;
 
 use std::{future::poll_fn, sync::Arc};
 
 use http::StatusCode;
 use tracing::debug;
 
-pub(crate) use self::connector::{TunnelConnector, probe_tunnel};
+pub(crate) use self::{
+    connector::{TunnelConnector, probe_tunnel},
+    lifetime::ConnectionLifetimes,
+};
 use super::{
     context::RequestContext,
     route::OutboundRoute,
@@ -55,7 +59,7 @@ pub(crate) async fn serve_service_connect(
     let mut tunnel = tunnel.ok_or(OutboundRequestError::ClientDisconnected)?;
     let record = connector.record_when_answered(&mut tunnel);
     let relay = Box::pin(relay_connect(&local.shared, tunnel.stream, client, respond));
-    tokio::join!(relay, record).0
+    route.lifetimes.observe(relay, record).await
 }
 
 /// Responds 200 to a CONNECT and relays between the client and the connected upstream.

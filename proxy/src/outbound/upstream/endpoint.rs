@@ -61,8 +61,7 @@ pub(crate) struct RouteEndpoint {
     /// Telemetry for traffic from this workload to this endpoint's workload.
     pub(crate) edge: Arc<EdgeMetrics>,
     pub(crate) standing: EndpointStanding,
-    /// `None` for a TCP port.
-    pub(crate) sampler: Option<Arc<OutcomeSampler>>,
+    pub(crate) sampler: Arc<OutcomeSampler>,
     /// Whether consecutive errors eject it. Not while the rest of its tier fails too.
     pub(crate) ejects_for_errors: bool,
 }
@@ -91,7 +90,7 @@ impl BalancedEndpoint for RouteEndpoint {
     }
 
     fn is_stalled(&self) -> bool {
-        self.sampler.as_ref().is_some_and(|it| it.stall.is_stalled())
+        self.sampler.stall.is_stalled()
     }
 
     fn has_responded_since(&self, time: MonotonicTime) -> bool {

@@ -180,10 +180,7 @@ pub(crate) async fn send_attempt(
             Err(error) => return Err(AttemptError::Unprocessed(reason(&format_error_chain(&error)))),
         }
     };
-    let mut sample = endpoint
-        .sampler
-        .as_ref()
-        .and_then(|sampler| sampler.begin(client.health(), call, sampling, began));
+    let mut sample = endpoint.sampler.begin(client.health(), || call.kind(), sampling, began);
     let mut upload = match call.upgrade {
         Some(_) if !is_upgrade || call.upgrade_body().is_some() => BodyTransfer::Flushing,
         _ => BodyTransfer::for_body(request),

@@ -11,13 +11,12 @@ use std::{
 
 use mesh::route::{
     eject::MonotonicTime,
-    outcome::{AttemptOutcome, AttemptPhase, OutcomeWindow, SampleId},
+    outcome::{AttemptOutcome, AttemptPhase, OutcomeWindow, RequestKind, SampleId},
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{health::HealthTracker, stall::StallSignal};
-use crate::http::call::ProxyRequest;
 
 /// 50 samples per second, so that a full window still spans several seconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
@@ -49,7 +48,7 @@ impl OutcomeSampler {
     pub(crate) fn begin(
         self: &Arc<Self>,
         health: &HealthTracker,
-        call: &ProxyRequest,
+        kind: impl FnOnce() -> RequestKind,
         sampling: Sampling,
         began: MonotonicTime,
     ) -> Option<Box<SampledAttempt>> {
@@ -62,7 +61,7 @@ impl OutcomeSampler {
             .store(u64::try_from(next.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
         health.sampled.notify_one();
         // Reading the clock again leaves out the time spent connecting.
-        let (kind, now) = (call.kind(), health.started.elapsed());
+        let (kind, now) = (kind(), health.started.elapsed());
         let mut sample = Box::new(SampledAttempt {
             id: self.window.lock().begin_kind(kind, now),
             sampler: Arc::clone(self),
@@ -84,7 +83,7 @@ impl OutcomeSampler {
 pub(crate) struct SampledAttempt {
     sampler: Arc<OutcomeSampler>,
     origin: Instant,
-    pub(super) id: SampleId,
+    pub(crate) id: SampleId,
     outcome: AttemptOutcome,
 }
 

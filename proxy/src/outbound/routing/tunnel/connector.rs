@@ -1,13 +1,17 @@
 //! Opens a TCP connection to a service: tries endpoints until an application accepts it, and records each result in the
 //! endpoint's health. Never sends a client's bytes to two applications.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use mesh::{
+    identity::Alpn,
     model::Protocol,
-    route::eject::{FailureKind, MonotonicTime},
-    traffic::Reason,
+    route::{
+        eject::{FailureKind, MonotonicTime},
+        outcome::RequestKind,
+    },
+    traffic::{AttemptOutcome, Reason, RequestResult},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -19,7 +23,7 @@ use crate::{
     http::{
         body::ReadBody,
         error::is_certificate_rejection,
-        tunnel::{ALPN_TUNNEL_CLIENT, TunnelStatus, TunnelStream, TunnelTransport},
+        tunnel::{ALPN_TUNNEL_CLIENT, TunnelEnd, TunnelStatus, TunnelStream, TunnelTransport, spillover_alpn},
     },
     outbound::{
         local_reply::OutboundError,
@@ -30,6 +34,7 @@ use crate::{
             direct::DirectUpstream,
             endpoint::RouteEndpoint,
             health::InFlightGuard,
+            sampler::SampledAttempt,
         },
     },
     telemetry::AcceptedConnection,
@@ -42,6 +47,7 @@ pub(crate) struct EndpointTunnel {
     /// The client's bytes that were sent before the relay started.
     pub(crate) early_bytes: usize,
     began: MonotonicTime,
+    sample: Option<Box<SampledAttempt>>,
     pub(crate) in_flight: InFlightGuard,
 }
 
@@ -53,6 +59,8 @@ pub(crate) struct TunnelConnector<'a> {
     last_error: String,
     /// The server's proxy has denied the connection.
     is_denied: bool,
+    /// The wait for the first response is judged and admitted like a request.
+    expects_response: bool,
     began: MonotonicTime,
     _permit: Option<SemaphorePermit<'a>>,
 }
@@ -68,6 +76,8 @@ impl<'a> TunnelConnector<'a> {
         let permit = policy.map_or(Ok(None), |policy| policy.breaker.try_acquire_tunnel());
         let permit = permit.map_err(|full| OutboundError::circuit_breaker_overflow(&route.label, full))?;
         attempts.sequence.key = route.balancer.own_key;
+        let expects_response = route.lifetimes.are_short();
+        attempts.sequence.offers_spillover = expects_response && route.can_spill && attempts.sequence.key.is_none();
         Ok(Self {
             shared,
             route,
@@ -78,6 +88,7 @@ impl<'a> TunnelConnector<'a> {
                 .unwrap_or("it has no usable endpoint")
                 .to_owned(),
             is_denied: false,
+            expects_response,
             began: shared.health.started.elapsed(),
             _permit: permit,
         })
@@ -87,12 +98,20 @@ impl<'a> TunnelConnector<'a> {
     pub(crate) async fn dial_next(&mut self) -> Result<EndpointTunnel, OutboundError> {
         self.attempts.sequence.max = self.shared.settings.load().tries_max as usize;
         while let Some(endpoint) = self.attempts.sequence.next_untried_endpoint(&self.route.balancer) {
-            self.attempts.sequence.tried.push(Arc::clone(&endpoint));
+            let sequence = &mut self.attempts.sequence;
+            let alpn = match sequence.offers_spillover || sequence.is_queued() {
+                true => spillover_alpn(sequence.fallback(&self.route.balancer, &endpoint)),
+                false => ALPN_TUNNEL_CLIENT,
+            };
+            sequence.tried.push(Arc::clone(&endpoint));
             let began = self.shared.health.started.elapsed();
             let in_flight = endpoint.upstream.stats.begin_request();
-            match dial_tunnel(self.shared, self.route, &endpoint).await {
+            match dial_tunnel(self.shared, self.route, &endpoint, alpn).await {
                 Ok(stream) => {
+                    let (health, sampling) = (&self.shared.health, self.attempts.sampling());
+                    let sampler = self.expects_response.then_some(&endpoint.sampler);
                     return Ok(EndpointTunnel {
+                        sample: sampler.and_then(|it| it.begin(health, RequestKind::default, sampling, began)),
                         stream,
                         endpoint,
                         early_bytes: 0,
@@ -135,14 +154,28 @@ impl<'a> TunnelConnector<'a> {
     }
 
     /// Counts an accepted connection once its server has responded. Run it beside a relay that owns the stream.
-    pub(crate) fn record_when_answered(&self, tunnel: &mut EndpointTunnel) -> impl Future<Output = ()> + use<'a> {
-        self.shared.telemetry.record_first_response(AcceptedConnection {
+    pub(crate) fn record_when_answered(
+        &self,
+        tunnel: &mut EndpointTunnel,
+    ) -> impl Future<Output = AttemptOutcome> + use<'a> {
+        let recorded = self.shared.telemetry.record_first_response(AcceptedConnection {
             edge: Arc::clone(&tunnel.endpoint.edge),
             port: self.route.target.port,
             connect_time: self.shared.health.started.elapsed().saturating_sub(self.began),
             has_sent: tunnel.early_bytes > 0,
-            activity: tunnel.stream.watch_activity(),
-        })
+            expects_response: self.expects_response,
+            watch: tunnel.stream.watch_first_response(TunnelEnd::Client),
+        });
+        let (mut sample, is_queued) = (tunnel.sample.take(), self.attempts.sequence.is_queued());
+        async move {
+            let outcome = match recorded.await {
+                // The endpoint was known to be full, so this is no error of its own.
+                AttemptOutcome::Rejected if is_queued => AttemptOutcome::Shed,
+                outcome => outcome,
+            };
+            SampledAttempt::finish(&mut sample, outcome);
+            outcome
+        }
     }
 
     async fn wait_until_accepted(
@@ -155,7 +188,7 @@ impl<'a> TunnelConnector<'a> {
         loop {
             let status = tokio::time::timeout(idle, early.forward_until_status(client, &mut tunnel.stream)).await;
             let status = status.unwrap_or_else(|_| Err(StatusError::Upstream(io::ErrorKind::TimedOut.into())));
-            let upstream = &tunnel.endpoint.upstream;
+            let upstream = Arc::clone(&tunnel.endpoint.upstream);
             let eject = || health.record_failure(&upstream.stats, FailureKind::Connect, upstream.has_others);
             let (reason, may_retry) = match status {
                 Ok(TunnelStatus::Accepted) => {
@@ -164,6 +197,8 @@ impl<'a> TunnelConnector<'a> {
                     tunnel.in_flight.record_latency(latency);
                     tunnel.endpoint.metrics.classes.count(StatusCode::OK);
                     tunnel.early_bytes = early.byte_count();
+                    self.attempts.record_spillover();
+                    self.attempts.shed_attempts = 0;
                     return Ok(Some(tunnel));
                 }
                 Ok(TunnelStatus::ApplicationDown) => {
@@ -171,9 +206,15 @@ impl<'a> TunnelConnector<'a> {
                     ("its application does not accept connections".to_owned(), true)
                 }
                 Ok(TunnelStatus::Busy) => ("too many connections from this client".to_owned(), true),
+                Ok(status @ (TunnelStatus::OverCapacity | TunnelStatus::Redirected)) => {
+                    self.record_returned(&mut tunnel, status == TunnelStatus::Redirected);
+                    ("its application is over capacity".to_owned(), true)
+                }
                 Ok(TunnelStatus::Denied) => {
-                    self.is_denied = true;
-                    ("access denied; its proxy logs the reason".to_owned(), false)
+                    let result = describe_refusal(StatusCode::FORBIDDEN, Reason::AccessDenied);
+                    tunnel.sample.iter_mut().for_each(|it| it.id.record_result(result));
+                    self.is_denied = !self.attempts.sequence.take_back(&self.route.balancer, result, false);
+                    ("access denied; its proxy logs the reason".to_owned(), !self.is_denied)
                 }
                 Err(StatusError::Upstream(error)) => {
                     eject();
@@ -185,6 +226,7 @@ impl<'a> TunnelConnector<'a> {
                     return Ok(None);
                 }
             };
+            SampledAttempt::finish(&mut tunnel.sample, AttemptOutcome::Ignored);
             tunnel.endpoint.metrics.failed.increment(1);
             self.last_error = format!("endpoint {}: {reason}", upstream.endpoint.id);
             if !may_retry {
@@ -194,12 +236,37 @@ impl<'a> TunnelConnector<'a> {
             tunnel = self.dial_next().await?;
         }
     }
+
+    /// Records that the server's proxy has returned the connection unread.
+    fn record_returned(&mut self, tunnel: &mut EndpointTunnel, is_redirected: bool) {
+        let sequence = &mut self.attempts.sequence;
+        sequence.was_redirected |= is_redirected;
+        sequence.record_response(
+            describe_refusal(StatusCode::SERVICE_UNAVAILABLE, Reason::OverCapacity),
+            || true,
+        );
+        if !is_redirected {
+            self.attempts.mark_shed(self.attempts.sequence.tried.len() - 1);
+            tunnel.in_flight.record_latency(Duration::MAX);
+            SampledAttempt::finish(&mut tunnel.sample, AttemptOutcome::Shed);
+        }
+    }
+}
+
+/// The result of a request that is refused for the same reason.
+fn describe_refusal(status: StatusCode, reason: Reason) -> RequestResult {
+    RequestResult {
+        status: status.as_u16(),
+        grpc: None,
+        reason: Some(reason),
+    }
 }
 
 async fn dial_tunnel(
     shared: &OutboundState,
     route: &OutboundRoute,
     endpoint: &RouteEndpoint,
+    alpn: Alpn,
 ) -> Result<TunnelStream, UpstreamDialError> {
     let (dialer, target) = (&shared.pool.dialer, &route.target);
     let upstream = &endpoint.upstream;
@@ -209,7 +276,7 @@ async fn dial_tunnel(
             (Box::pin(dialer.open_direct(upstream, &direct)).await?, None)
         }
         None => {
-            let opened = dialer.open(upstream, &target.service, target.port, ALPN_TUNNEL_CLIENT);
+            let opened = dialer.open(upstream, &target.service, target.port, alpn);
             let opened = opened.await?;
             (TunnelTransport::Mesh(opened.stream.into()), opened.gateway)
         }
@@ -243,7 +310,7 @@ fn build_stall_observer(
 
 /// Whether an ejected endpoint of a TCP port has recovered. Its proxy alone does not show that.
 pub(crate) async fn probe_tunnel(shared: &OutboundState, route: &OutboundRoute, endpoint: &RouteEndpoint) -> bool {
-    let Ok(mut stream) = dial_tunnel(shared, route, endpoint).await else {
+    let Ok(mut stream) = dial_tunnel(shared, route, endpoint, ALPN_TUNNEL_CLIENT).await else {
         return false;
     };
     let limit = shared.settings.load().tunnel_silence_max.duration();
