@@ -71,6 +71,8 @@ pub(crate) struct TrafficRow {
     /// `None` if no request has ended or is overdue.
     success_percent: Option<f64>,
     outcomes: RequestOutcomes,
+    /// The responses with a 4xx status, which count as successes.
+    client_errors: u32,
     p50_ms: Option<f64>,
     p95_ms: Option<f64>,
     p99_ms: Option<f64>,
@@ -184,6 +186,7 @@ fn aggregate_traffic_row(edges: &[(TrafficEdge, TrafficStats)], by_edge: bool) -
         requests: sum.counts.requests(),
         requests_per_second: sum.rate,
         retries: sum.counts.retries,
+        client_errors: sum.counts.client_errors,
         success_percent: sum.counts.success_percent(),
         outcomes: sum.counts.outcomes(),
         p50_ms: percentile(0.5),
@@ -218,6 +221,13 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
         }
     }
     let after_success = table.headings().iter().take_while(|it| **it != "SUCCESS").count() + 1;
+    if top.rows.iter().any(|row| row.client_errors > 0) {
+        table.insert_column(
+            after_success,
+            "4XX",
+            top.rows.iter().map(|row| u64::from(row.client_errors)),
+        );
+    }
     for (_, heading, count) in FAILURE_COLUMNS.into_iter().rev() {
         let counts = top.rows.iter().map(|row| count(&row.outcomes));
         if counts.clone().any(|count| count > 0) {
@@ -263,8 +273,16 @@ fn render_top_report(top: &TopReport) -> String {
              are counted"
         );
     }
-    match top.rows.iter().find(|row| !row.service.is_empty()) {
-        Some(busiest) => suggest_next(text, &format!("why {}", busiest.service)),
+    let troubled = top
+        .health
+        .iter()
+        .flat_map(|it| &it.services)
+        .filter(|it| !it.problems.is_empty());
+    let mut services = troubled
+        .map(|it| &it.service)
+        .chain(top.rows.iter().map(|row| &row.service));
+    match services.find(|it| !it.is_empty()) {
+        Some(service) => suggest_next(text, &format!("why {service}")),
         None => suggest_next(text, "services"),
     }
 }

@@ -232,7 +232,8 @@ impl<'a> ServiceAssessment<'a> {
                 0 => (stats.slo_total(None), self.total.slo_total(None)),
                 total => (region.local.slo_total(None), total),
             };
-            (region.endpoints > 0 || stats.slo_total(None) > 0).then(|| pb::RegionHealth {
+            let is_standby = region.is_origin && *name != self.evidence.own_region;
+            (region.endpoints > 0 || is_standby || stats.slo_total(None) > 0).then(|| pb::RegionHealth {
                 region: name.clone(),
                 endpoints: region.endpoints,
                 ready: region.ready,

@@ -133,7 +133,11 @@ impl RegionFindings {
         }
         for (symptom, cause, behavior) in [
             (DegradedCause::Stalled, ProblemCause::Hanging, "stopped responding"),
-            (DegradedCause::Errors, ProblemCause::Errors, "fail more than the others"),
+            (
+                DegradedCause::Errors,
+                ProblemCause::Errors,
+                "together fail more than the others",
+            ),
             (DegradedCause::Slow, ProblemCause::Slow, "are slower than the others"),
         ] {
             let count = region.count_endpoints(|condition| condition == Some(EndpointCondition::Diverted(symptom)));

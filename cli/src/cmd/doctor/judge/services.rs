@@ -26,9 +26,11 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         None => return,
     };
     let unreachable = list_unreachable_regions(case);
+    let own = health.position.as_ref().map_or("", |it| &it.region);
     for service in &health.services {
         let stranded_in = list_stranded_regions(service, &unreachable).join(", ");
         let is_unserved = service.regions.iter().all(|region| region.ready == 0);
+        check_standby(service, own, findings);
         for problem in &service.problems {
             let (seen, next) = (format_problem(service, problem), suggest_next_step(service, problem));
             if is_unserved && problem.cause == ProblemCause::NoEndpoints.as_str() {
@@ -54,6 +56,21 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         let (all, idle) = (health.services.len(), health.services.len() - healthy);
         let services = pluralize(all as u64, "service");
         findings.add_ok(&format!("{services}: {healthy} healthy, {idle} with no data"));
+    }
+}
+
+/// Clients do not notice a dead standby until they need it.
+fn check_standby(service: &ServiceHealth, own: &str, findings: &mut DoctorCheckFindings) {
+    let named = service.regions.iter().filter(|it| !it.region.is_empty());
+    let (home, standbys): (Vec<_>, Vec<_>) = named.partition(|it| it.region == own);
+    if let Some(RegionHealth { region, .. }) = standbys.first()
+        && home.iter().any(|it| it.ready > 0)
+        && standbys.iter().all(|it| it.ready == 0)
+    {
+        let name = &service.service;
+        let seen = format!("{name} would not fail over: it has no ready endpoint in {region}");
+        let next = format!("start it in {region}; if it was retired, run `isthmus services remove {name}` there");
+        findings.add_warning("standby-down", &seen, &next);
     }
 }
 
@@ -105,7 +122,7 @@ fn suggest_next_step(service: &ServiceHealth, problem: &HealthProblem) -> String
     let is = |cause: ProblemCause| problem.cause == cause.as_str();
     if is(ProblemCause::NoEndpoints) && !has_endpoints {
         format!(
-            "start it; if it was retired or scaled to zero on purpose, run in {region}: isthmus services remove {name}"
+            "start it in {region}; if it was retired or scaled to zero on purpose, run `isthmus services remove {name}` there"
         )
     } else if is(ProblemCause::NoEndpoints) {
         format!("`isthmus endpoints {name}` shows their state; the log of each proxy shows which health check fails")
@@ -140,7 +157,10 @@ pub(super) fn check_drills(case: &DiagnosisContext<'_>, findings: &mut DoctorChe
         let days = pluralize(age.as_secs() / DAY_SECONDS, "day");
         let is_judged = |run: &&DrillRun| ["SUCCEEDED", "FAILED"].contains(&run.outcome.as_str());
         let mut runs = drills.runs.iter().filter(is_judged);
-        let last = runs.find(|run| evacuated_region(run) == Some(region));
+        // The failure of a part withdraws the proof too.
+        let is_decisive = |run: &DrillRun, is_whole| is_whole || run.outcome == "FAILED" && proof.proven_at_ms == 0;
+        let last = runs
+            .find(|run| evacuated_region(run).is_some_and(|(it, is_whole)| it == region && is_decisive(run, is_whole)));
         let command = format!("isthmus drill evacuate --region {region}");
         if let Some(run) = last.filter(|run| run.outcome == "FAILED") {
             let seen = format!("the last drill that evacuated {region} failed: {}", run.id);
@@ -160,9 +180,9 @@ pub(super) fn check_drills(case: &DiagnosisContext<'_>, findings: &mut DoctorChe
     }
 }
 
-/// The region that a drill evacuated as a whole.
-fn evacuated_region(run: &DrillRun) -> Option<&String> {
+/// The region that a drill evacuated, and whether as a whole.
+fn evacuated_region(run: &DrillRun) -> Option<(&String, bool)> {
     let scope = run.spec.as_ref()?.evacuate.as_ref()?.scope.as_ref()?;
     let is_whole = scope.cluster.is_empty() && scope.zone.is_empty() && scope.service.is_empty();
-    is_whole.then_some(&scope.region)
+    Some((&scope.region, is_whole))
 }

@@ -43,7 +43,7 @@ fn failing_and_unserved_services_are_faults() {
     });
     assert_eq!((stopped.level, stopped.name), (FindingSeverity::Fault, "no-endpoint"));
     assert!(
-        stopped.next.ends_with("isthmus services remove pay.shop"),
+        stopped.next.ends_with("`isthmus services remove pay.shop` there"),
         "{stopped:?}"
     );
 
@@ -65,11 +65,12 @@ fn policy_that_excludes_all_regions_is_a_fault() {
 #[test]
 fn old_proof_and_failed_drill_are_warnings_but_no_proof_is_not() {
     let run = |outcome: &&str| DrillRun {
-        outcome: (*outcome).into(),
+        outcome: outcome.split(' ').next().unwrap().into(),
         spec: Some(DrillSpec {
             evacuate: Some(Evacuation {
                 scope: Some(EndpointScope {
                     region: "eu".into(),
+                    service: outcome.split(' ').nth(1).unwrap_or_default().into(),
                     ..EndpointScope::default()
                 }),
                 ..Evacuation::default()
@@ -78,8 +79,9 @@ fn old_proof_and_failed_drill_are_warnings_but_no_proof_is_not() {
         }),
         ..DrillRun::default()
     };
-    let cases: [(i64, &[&str], &[&str]); 4] = [
+    let cases: [(i64, &[&str], &[&str]); 5] = [
         (0, &[], &[]),
+        (0, &["FAILED pay.shop", "SUCCEEDED"], &["drill-failed"]),
         (NOW - 89 * 24 * HOUR, &["SUCCEEDED", "FAILED"], &[]),
         (NOW - 91 * 24 * HOUR, &["SUCCEEDED"], &["drill-overdue"]),
         (NOW - HOUR, &["SKIPPED", "FAILED", "SUCCEEDED"], &["drill-failed"]),
