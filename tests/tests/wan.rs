@@ -241,10 +241,24 @@ fn generated_scenarios_meet_their_references_in_the_simulation() {
 }
 
 #[test]
+fn short_tcp_connections_follow_outcomes() {
+    for name in "tcp-hangs tcp-replica-closes tcp-standby-denies tcp-overload tcp-healthy".split(' ') {
+        assert_simulated(&find_scenario(name));
+    }
+}
+
+#[test]
+fn rejections_without_overload_delay_no_other_request() {
+    for name in ["path-503", "quota-503"] {
+        assert_simulated(&find_scenario(name));
+    }
+}
+
+#[test]
 fn client_errors_count_only_where_they_are_unusual() {
     let _core = reserve_cores(1);
-    let names =
-        "standby-404 standby-401 standby-429 standby-not-found standby-more-404 usual-404 replica-404 client-404";
+    let names = "standby-404 standby-401 standby-429 standby-not-found standby-more-404 usual-404 replica-404 client-404 \
+        standby-404-long-hang standby-denies-overflow replica-cancelled";
     names.split(' ').for_each(|name| assert_simulated(&find_scenario(name)));
 }
 

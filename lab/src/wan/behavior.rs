@@ -49,6 +49,8 @@ pub(super) struct Behavior {
     /// The delay of reports, which need no worker. `None` treats them as other requests.
     pub(super) report_delay_ms: Option<u64>,
     pub(super) error_share: f64,
+    /// Its errors take no time and no worker.
+    pub(super) fails_at_once: bool,
     /// The status of an HTTP error. 200 is a response that is cut off after its headers.
     pub(super) http_status: u16,
     /// The status of a gRPC error.
@@ -100,6 +102,7 @@ impl Behavior {
         jitter: 0.0,
         report_delay_ms: None,
         error_share: 0.0,
+        fails_at_once: false,
         http_status: 500,
         grpc_status: 14,
         not_found_share: 0.0,
@@ -194,7 +197,7 @@ impl Workers {
         if execution.draw(3) < behavior.long_poll_share {
             return (now + LONG_POLL, reply);
         }
-        if execution.draw(4) < behavior.cached_share {
+        if execution.draw(4) < behavior.cached_share || behavior.fails_at_once && reply != Reply::Success {
             return (now + stretch(1), reply);
         }
         if let Some(delay_ms) = behavior.report_delay_ms.filter(|_| execution.path == REPORT_PATH) {

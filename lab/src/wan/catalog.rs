@@ -5,6 +5,7 @@ mod drills;
 mod recovery;
 mod refusals;
 mod shrunk;
+mod tcp;
 mod tools;
 
 use std::time::Duration;
@@ -46,6 +47,7 @@ pub fn scenarios() -> Vec<Scenario> {
         outages(),
         applications::scenarios(),
         refusals::scenarios(),
+        tcp::scenarios(),
         recovery::scenarios(),
         shrunk::scenarios(),
     ];

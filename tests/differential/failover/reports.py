@@ -85,3 +85,13 @@ def check_firewall_behind_gateway(site: Site) -> None:
             eventually("doctor and what-if object", ask_tools, (True, True))
         eventually("they object after the repair", ask_tools, (False, False))
     expect("responses", set(responses), {(200, "eu")})
+
+
+def check_dead_standby(site: Site) -> None:
+    def is_reported() -> bool:
+        return "standby-down" in [it["name"] for it in site.query("eu", "doctor")["findings"]]
+
+    site.start()
+    assert not is_reported()
+    site.kill(site.standby.proxy)
+    eventually("the finding", is_reported)

@@ -26,6 +26,7 @@ def check_refusing_standby(site: Site, by_policy: bool) -> None:
         eventually(
             "the health without a home", lambda: site.query("eu", "why", "pay.shop")["health"][0]["state"], "failing"
         )
+        eventually("the column of client errors", lambda: "4XX" in site.try_cli("eu", "top").stdout, not by_policy)
 
 
 def check_hung_gateway(site: Site) -> None:
@@ -38,9 +39,11 @@ def check_hung_gateway(site: Site) -> None:
     expect("failed requests", list_failed(responses), [])
 
 
-def check_crashing_request(site: Site, at_home: int) -> None:
+def check_crashing_request(site: Site, at_home: int, earlier_requests: int = 0) -> None:
     site.start(at_home)
-    expect("status", call(site.client, "http://pay.shop/crash")[0], 502)
+    for _ in range(earlier_requests):
+        call(site.client, "http://pay.shop/keep-alive")
+    assert call(site.client, "http://pay.shop/crash")[0] in (502, 503)
     crashed = [it.region for it in (*site.home, site.standby) if it.has_crashed]
     expect("crashed replicas", crashed, ["eu"] * min(at_home, 2))
 

@@ -22,11 +22,16 @@ class ReplicaHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.server.requests += 1
         if self.path == "/crash":
-            self.server.has_crashed = True
+            self.server.has_crashed = self.close_connection = True
+            self.server.shutdown()
+            self.server.socket.close()
             return
         time.sleep(self.server.delay)
         status = 404 if self.path == "/missing" else self.server.status
-        head = f"HTTP/1.0 {status} \r\ncontent-length: {len(self.server.region)}\r\n\r\n"
+        self.close_connection = self.path != "/keep-alive"
+        head = (
+            f"HTTP/1.{0 if self.close_connection else 1} {status} \r\ncontent-length: {len(self.server.region)}\r\n\r\n"
+        )
         self.wfile.write((head + self.server.region).encode())
 
 

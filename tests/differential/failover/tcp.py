@@ -5,20 +5,23 @@ import socket
 import socketserver
 import threading
 import time
-from contextlib import suppress
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
-from differential.checks import eventually
-from differential.failover.site import Site, repeated
+from differential.checks import eventually, expect
+from differential.failover.site import Response, Site, list_failed, repeated, wait_for_more
 from differential.mesh import Service, Upstream
 
 
 class Store(socketserver.ThreadingTCPServer):
-    """Echoes what it reads, unless it is silent."""
+    """Echoes what it reads, one message at a time, unless it is silent."""
 
     daemon_threads = True
 
     def __init__(self, is_silent: bool) -> None:
-        self.is_silent = is_silent
+        self.is_silent, self.delay, self.worker = is_silent, 0.0, threading.Lock()
+        self.received: list[bytes] = []
         super().__init__(("127.0.0.1", 0), StoreHandler)
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
@@ -29,6 +32,9 @@ class StoreHandler(socketserver.BaseRequestHandler):
     def handle(self) -> None:
         with suppress(ConnectionError):
             while data := self.request.recv(100):
+                self.server.received.append(data)
+                with self.server.worker:
+                    time.sleep(self.server.delay)
                 if not self.server.is_silent:
                     self.request.sendall(data)
 
@@ -63,3 +69,64 @@ def check_unanswered_connections(site: Site) -> None:
             stores["db"].is_silent = is_silent
             eventually("db", lambda: read_health("db"), [(0, ["hanging"]) if is_silent else (100, [])])
             eventually("logs", lambda: read_health("logs"), [(100, [])])
+
+
+def start_stores(site: Site) -> tuple[Store, Store, int]:
+    """Returns the store in `eu`, the one in `us`, and the port of a client in `eu`."""
+    stores = {"eu": Store(is_silent=False), "us": Store(is_silent=False)}
+    for region, store in stores.items():
+        site.start_region(region)
+        site.start_proxy(region, "db", "shop", services=[Service("db", 5000, store.server_address[1], "tcp")])
+    site.peer("eu", "us")
+    site.export("us", "db.shop")
+    client = site.start_proxy("eu", "web", "shop", upstreams=[Upstream("db.shop", 5000)])
+    return stores["eu"], stores["us"], next(iter(client.upstreams.values()))
+
+
+@contextmanager
+def calls(port: int, per_second: int) -> Iterator[list[Response]]:
+    """Opens a connection for each message, and yields the results so far."""
+    results: list[Response] = []
+
+    def send() -> None:
+        message = uuid.uuid4().bytes
+        try:
+            with socket.create_connection(("127.0.0.1", port), timeout=4) as stream:
+                stream.sendall(message)
+                results.append((200, "") if stream.recv(100) == message else (0, "no echo"))
+        except OSError as error:
+            results.append((0, repr(error)))
+
+    with repeated(send, per_second):
+        wait_for_more(results, 2 * per_second)
+        yield results
+
+
+def check_hanging_home(site: Site, has_session: bool) -> None:
+    """Calls move to the standby. The connections of a client that keeps sessions do not."""
+    home, standby, port = start_stores(site)
+    with socket.create_connection(("127.0.0.1", port)) as first:
+        first.sendall(b"login")
+        time.sleep(12 if has_session else 0)
+    with calls(port, per_second=8) as results:
+        home.is_silent = True
+        wait_for_more(results, 20)
+        if has_session:
+            expect("messages to the standby", standby.received, [])
+        else:
+            eventually("failures among the last calls", lambda: list_failed(wait_for_more(results, 30)), [])
+
+
+def check_overloaded_home(site: Site) -> None:
+    """Home can serve half of the calls."""
+    home, standby, port = start_stores(site)
+    home.delay = 0.2
+    with calls(port, per_second=3) as results:
+        wait_for_more(results, 10)
+    with calls(port, per_second=10) as results:
+        wait_for_more(results, 80)
+        before = len(home.received)
+        expect("failed calls", list_failed(wait_for_more(results, 60)), [])
+        assert len(home.received) - before >= 12, "the capacity at home is unused"
+    received = home.received + standby.received
+    expect("messages that arrived twice", len(received) - len(set(received)), 0)

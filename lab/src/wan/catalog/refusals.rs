@@ -1,11 +1,14 @@
 //! Client errors such as 404, which may be the client's fault or a sign of a broken place.
 
+use std::time::Duration;
+
 use super::{applications::two_regions, delayed, failing, hanging};
 use crate::wan::{
-    behavior::Behavior,
-    check::Metric::{FailedPercent, Imbalance, ReceivedOutside},
+    behavior::{Behavior, FAILING_PATH},
+    check::Metric::{AddedFailures, FailedPercent, Imbalance, PercentOutside, ReceivedOutside},
+    load::ClientSpec,
     scenario::{
-        Event::Behave,
+        Event::{Behave, StopListening},
         Replicas::{All, First, In},
         Scenario,
     },
@@ -39,6 +42,17 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .check(FailedPercent.at_most(percent))
     };
     let usual = |behavior| with_not_found(0.3, behavior);
+    let rejecting = Behavior {
+        http_status: 503,
+        fails_at_once: true,
+        ..delayed(200)
+    };
+    let hurried = ClientSpec {
+        rate: 8.0,
+        is_random: true,
+        timeout: Duration::from_millis(500),
+        ..ClientSpec::DEFAULT
+    };
     vec![
         stays(
             "standby-404",
@@ -77,6 +91,55 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             33.0,
         )
         .with(|s| s.behaviors[Eu.index()] = usual(Behavior::HEALTHY)),
+        two_regions("standby-404-long-hang", "eu hangs for 25 s; us has only 404", 35)
+            .with(|s| (s.replica_counts[Eu.index()], s.behaviors[Us.index()]) = (1, refusing(404, 5)))
+            .at(0, Behave(In(Eu), hanging()))
+            .at(25, Behave(In(Eu), Behavior::HEALTHY))
+            .check(FailedPercent.at_most(3.0).after(24)),
+        two_regions(
+            "standby-denies-overflow",
+            "one of two replicas in eu dies; us denies its clients",
+            20,
+        )
+        .with(|s| (s.replica_counts[Eu.index()], s.denies_guests[Us.index()]) = (2, true))
+        .at(0, StopListening(First(1, Eu)))
+        .check(FailedPercent.at_most(0.0)),
+        two_regions("path-503", "every replica has room, and rejects one path at once", 40)
+            .with(|s| {
+                (s.behaviors, s.clients) = (
+                    [rejecting; 3],
+                    vec![
+                        hurried,
+                        ClientSpec {
+                            path: FAILING_PATH,
+                            ..hurried
+                        },
+                    ],
+                )
+            })
+            .check(FailedPercent.at_most(0.0))
+            .check(PercentOutside(Eu).at_most(1.0)),
+        two_regions(
+            "quota-503",
+            "every replica has room, and rejects half of the requests at once",
+            60,
+        )
+        .with(|s| (s.behaviors, s.clients) = ([rejecting; 3], vec![hurried]))
+        .at(
+            0,
+            Behave(
+                All,
+                Behavior {
+                    error_share: 0.5,
+                    ..rejecting
+                },
+            ),
+        )
+        .check(AddedFailures.at_most(5.0)),
+        two_regions("replica-cancelled", "one replica responds with CANCELLED at once", 20)
+            .with(|s| s.protocol = Protocol::Grpc)
+            .at(0, Behave(First(1, Eu), refusing(499, 1)))
+            .check(FailedPercent.at_most(10.0)),
         two_regions("usual-404", "30 % get 404 everywhere; eu hangs", 30)
             .with(|s| s.behaviors = [usual(Behavior::HEALTHY); 3])
             .at(0, Behave(In(Eu), hanging()))

@@ -43,6 +43,8 @@ struct Upstream {
 pub(super) struct AttemptTicket {
     pub(super) began: Duration,
     number: u64,
+    /// Load balancing and consecutive errors know of a TCP connection only that it was accepted.
+    pub(super) is_connection: bool,
     pub(super) sample: Option<SampleId>,
 }
 
@@ -193,16 +195,15 @@ impl ClientProxy {
         *self.stats[at].is_stalled.lock() && timeout().is_some_and(|timeout| self.now >= ticket.began + timeout)
     }
 
-    /// A TCP connection has no kind, and is not sampled.
     pub(super) fn begin_attempt(
         &mut self,
         at: usize,
-        kind: Option<RequestKind>,
+        kind: RequestKind,
         is_queued: bool,
         now: Duration,
     ) -> AttemptTicket {
         let upstream = &mut self.upstreams[at];
-        let sample = kind.filter(|_| now >= upstream.sample_due).map(|kind| {
+        let sample = (now >= upstream.sample_due).then(|| {
             upstream.sample_due = upstream.sample_due.max(now.saturating_sub(SAMPLE_BURST)) + SAMPLE_INTERVAL;
             let mut sample = upstream.window.begin_kind(kind, now);
             if is_queued {
@@ -212,6 +213,7 @@ impl ClientProxy {
         });
         AttemptTicket {
             began: now,
+            is_connection: false,
             number: self.stats[at].load.begin(),
             sample,
         }
@@ -219,7 +221,12 @@ impl ClientProxy {
 
     pub(super) fn record_headers(&mut self, at: usize, ticket: &mut AttemptTicket, phase: AttemptPhase, now: Duration) {
         let upstream = &mut self.upstreams[at];
-        self.stats[at].load.record_latency(ticket.number, now - ticket.began);
+        let latency = if ticket.is_connection {
+            Duration::from_millis(1)
+        } else {
+            now - ticket.began
+        };
+        self.stats[at].load.record_latency(ticket.number, latency);
         *self.stats[at].responded_at.lock() = now;
         if let Some(sample) = &mut ticket.sample {
             upstream.window.record_progress(sample, phase, now);
@@ -246,7 +253,9 @@ impl ClientProxy {
                     .lock()
                     .record_last_resort_success(now, ticket.began, &RampConfig::default());
             }
-            AttemptOutcome::Failed | AttemptOutcome::Rejected if !self.controller.has_shared_errors(&upstream.tier) => {
+            AttemptOutcome::Failed | AttemptOutcome::Rejected
+                if !ticket.is_connection && !self.controller.has_shared_errors(&upstream.tier) =>
+            {
                 self.eject(at, FailureKind::Errors, now);
             }
             AttemptOutcome::Shed => self.stats[at].load.record_latency(ticket.number, Duration::MAX),

@@ -88,8 +88,8 @@ pub(super) enum Stage {
     Sent,
     /// It waits at the gate since this time, and is returned after that long, if ever.
     Queued(Duration, Option<Duration>),
-    /// The application has it. A TCP connection has passed no gate. A relay has made a call for it.
-    Admitted(Option<Admission>, Option<usize>),
+    /// The application has it. A relay has made a call for it.
+    Admitted(Admission, Option<usize>),
     /// The server's proxy is done with it.
     Ended,
 }
@@ -110,7 +110,8 @@ pub(super) fn kind_of(call: &PlannedCall) -> RequestKind {
 }
 
 impl World<'_> {
-    pub(super) fn start_call(&mut self, proxy: usize, planned: PlannedCall, parent: Option<usize>) -> usize {
+    pub(super) fn start_call(&mut self, proxy: usize, mut planned: PlannedCall, parent: Option<usize>) -> usize {
+        planned.is_get &= self.scenario.protocol != Protocol::Tcp;
         if matches!(self.routing, Routing::Isthmus) {
             let proxy = &mut self.proxies[proxy];
             proxy.refresh_plan(&self.views[proxy.region.index()]);
@@ -124,7 +125,7 @@ impl World<'_> {
             began: self.now,
             parent,
             is_guest: parent
-                .is_some_and(|it| matches!(self.attempts[it].stage, Stage::Admitted(Some(it), _) if it.is_guest())),
+                .is_some_and(|it| matches!(self.attempts[it].stage, Stage::Admitted(it, _) if it.is_guest())),
             tried: Vec::new(),
             redirect: None,
             balancer: self.proxies[proxy].balancer.clone(),
@@ -175,15 +176,16 @@ impl World<'_> {
         let (attempt, Call { proxy, planned, .. }) = (self.attempts.len(), &self.calls[call]);
         let proxy = &mut self.proxies[*proxy];
         let delay = proxy.region.round_trip(self.servers[server].replica.region) / 2 + Duration::from_micros(200);
-        let kind = (self.scenario.protocol != Protocol::Tcp).then(|| kind_of(planned));
+
         self.attempts.push(Attempt {
             call,
             server,
             delay,
             fallback,
             stage: Stage::Sent,
-            ticket: proxy.begin_attempt(server, kind, fallback == Fallback::None, self.now),
+            ticket: proxy.begin_attempt(server, kind_of(planned), fallback == Fallback::None, self.now),
         });
+        self.attempts[attempt].ticket.is_connection = self.scenario.protocol == Protocol::Tcp;
         self.waiting_reads.extend(planned.is_get.then_some(attempt));
         self.calls[call].tried.push(server);
         self.calls[call].attempt = Some(attempt);
@@ -224,9 +226,6 @@ impl World<'_> {
             index,
             if is_refused {
                 AttemptOutcome::InFlight
-            } else if self.scenario.protocol == Protocol::Tcp && !result.reason.is_some_and(Reason::is_denial) {
-                // The proxy sees only that the connection was accepted.
-                AttemptOutcome::Succeeded
             } else if self.calls[attempt.call].redirect == Some(index) {
                 AttemptOutcome::Ignored
             } else if attempt.fallback == Fallback::None && result.outcome() == AttemptOutcome::Rejected {

@@ -50,12 +50,6 @@ impl Server {
             relayed: None,
         }
     }
-
-    fn finish(&mut self, admission: Option<Admission>, outcome: AttemptOutcome, now: Duration) {
-        if let Some(admission) = admission {
-            self.gate.finish(admission, outcome, now);
-        }
-    }
 }
 
 impl World<'_> {
@@ -94,9 +88,7 @@ impl World<'_> {
         if self.now < server.down_until {
             return self.respond_locally(index, Reason::ApplicationDown);
         }
-        if self.scenario.protocol == Protocol::Tcp {
-            return self.admit(index, None);
-        }
+
         let caller = CallerClass {
             is_local: self.proxies[call.proxy].region == server.replica.region && !call.is_guest,
             fallback: attempt.fallback,
@@ -106,7 +98,7 @@ impl World<'_> {
             .gate
             .enter(caller, kind_of(&call.planned), (|| index, has_left), self.now)
         {
-            GateDecision::Admitted(admission) => self.admit(index, Some(admission)),
+            GateDecision::Admitted(admission) => self.admit(index, admission),
             GateDecision::Redirected => {
                 self.calls[attempt.call].redirect = Some(index);
                 self.respond_locally(index, Reason::OverCapacity);
@@ -138,7 +130,7 @@ impl World<'_> {
     fn admit_waiting(&mut self, server: usize) {
         while let Some((index, admission)) = self.servers[server].gate.admit_next(self.now) {
             match self.attempts[index].stage {
-                Stage::Queued(..) => self.admit(index, Some(admission)),
+                Stage::Queued(..) => self.admit(index, admission),
                 _ => self.servers[server]
                     .gate
                     .finish(admission, AttemptOutcome::Ignored, self.now),
@@ -146,7 +138,7 @@ impl World<'_> {
         }
     }
 
-    fn admit(&mut self, index: usize, admission: Option<Admission>) {
+    fn admit(&mut self, index: usize, admission: Admission) {
         let (server, planned) = (
             self.attempts[index].server,
             self.calls[self.attempts[index].call].planned,
@@ -192,7 +184,9 @@ impl World<'_> {
             match self.attempts[index].stage {
                 _ if self.attempts[index].server != at => {}
                 Stage::Admitted(admission, _) => {
-                    self.servers[at].finish(admission, AttemptOutcome::Failed, self.now);
+                    self.servers[at]
+                        .gate
+                        .finish(admission, AttemptOutcome::Failed, self.now);
                     self.respond_locally(index, Reason::ApplicationBrokeOff);
                 }
                 Stage::Queued(..) => self.respond_locally(index, Reason::ApplicationDown),
@@ -208,6 +202,8 @@ impl World<'_> {
             return;
         };
         let (status, grpc) = match (reply, self.scenario.protocol) {
+            // The server closes the connection without a response.
+            (Reply::Error { .. } | Reply::CutOff, Protocol::Tcp) => (503, None),
             (Reply::Error { grpc_status, .. }, Protocol::Grpc) => (200, Some(grpc_status as u8)),
             (Reply::Error { http_status, .. }, _) => (http_status, None),
             _ => (200, None),
@@ -218,7 +214,7 @@ impl World<'_> {
             reason: None,
         };
         let server = &mut self.servers[attempt.server];
-        server.finish(
+        server.gate.finish(
             admission,
             if is_final {
                 AttemptOutcome::Failed
@@ -267,11 +263,15 @@ impl World<'_> {
     }
 
     pub(super) fn cancel(&mut self, index: usize) {
+        // The server's proxy cannot tell a client that has left from one that has closed only its sending side.
+        if self.scenario.protocol == Protocol::Tcp {
+            return;
+        }
         let attempt = self.attempts[index];
         let server = &mut self.servers[attempt.server];
         match std::mem::replace(&mut self.attempts[index].stage, Stage::Ended) {
             Stage::Admitted(admission, relayed) => {
-                server.finish(admission, AttemptOutcome::Abandoned, self.now);
+                server.gate.finish(admission, AttemptOutcome::Abandoned, self.now);
                 relayed.into_iter().for_each(|call| self.abandon_call(call));
                 self.admit_waiting(attempt.server);
             }
