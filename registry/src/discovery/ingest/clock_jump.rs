@@ -28,13 +28,15 @@ impl ClockJumpDetector {
     pub(super) fn observe(&mut self, reading: ClockReading) {
         let previous = self.previous.replace(reading).unwrap_or(reading);
         let trusted = self.before_last_attach.get_or_insert(reading);
+        let has_jumped_since = |earlier: ClockReading| {
+            let expected = earlier.wall.plus(reading.at - earlier.at);
+            Duration::from_millis(expected.0.abs_diff(reading.wall.0)) > JUMP_MIN
+        };
         if reading.latest_epoch > previous.latest_epoch {
-            // The clock may have jumped just after the attach.
-            *trusted = previous;
+            // The clock may have jumped just after the attach, or have been corrected just before it.
+            *trusted = if has_jumped_since(*trusted) { previous } else { reading };
         }
-
-        let expected = trusted.wall.plus(reading.at - trusted.at);
-        if Duration::from_millis(expected.0.abs_diff(reading.wall.0)) > JUMP_MIN {
+        if has_jumped_since(*trusted) {
             self.jumped_at = Some(reading.at);
         }
     }
@@ -59,6 +61,8 @@ mod tests {
             (0, 2, false, "it is undone"),
             (-2, 2, true, "a jump back"),
             (-2, 3, false, "an agent has attached"),
+            (48, 3, true, "another jump"),
+            (-2, 4, false, "it is undone, and an agent has attached at once"),
         ];
         for (hour, (error_hours, latest_epoch, expected, case)) in (0_u32..).zip(steps) {
             let at = start + Duration::from_secs(3_600) * hour;
