@@ -43,7 +43,11 @@ def check_crashing_request(site: Site, at_home: int, earlier_requests: int = 0) 
     site.start(at_home)
     for _ in range(earlier_requests):
         call(site.client, "http://pay.shop/keep-alive")
-    assert call(site.client, "http://pay.shop/crash")[0] in (502, 503)
+    if earlier_requests:
+        # The replica also stops listening, so a retry may be refused.
+        assert call(site.client, "http://pay.shop/exit")[0] in (502, 503)
+    else:
+        expect("status", call(site.client, "http://pay.shop/crash")[0], 502)
     crashed = [it.region for it in (*site.home, site.standby) if it.has_crashed]
     expect("crashed replicas", crashed, ["eu"] * min(at_home, 2))
 

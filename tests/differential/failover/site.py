@@ -21,10 +21,11 @@ class ReplicaHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.server.requests += 1
-        if self.path == "/crash":
+        if self.path in ("/crash", "/exit"):
             self.server.has_crashed = self.close_connection = True
-            self.server.shutdown()
-            self.server.socket.close()
+            if self.path == "/exit":
+                self.server.shutdown()
+                self.server.socket.close()
             return
         time.sleep(self.server.delay)
         status = 404 if self.path == "/missing" else self.server.status
