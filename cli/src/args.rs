@@ -312,6 +312,8 @@ pub(crate) enum CliCommand {
     Drill(DrillCommand),
     /// Move a region's traffic away in an outage, until it is undone
     Evacuate(EvacuateArgs),
+    /// Print the records that delegate the public zone to the regions, and what users get for each name
+    PublicDns,
     /// Redirect an application's connections to its proxy, so the application needs no configuration
     #[command(subcommand)]
     Capture(CaptureCommand),

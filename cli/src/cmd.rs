@@ -127,6 +127,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::WhatIf(args) => failover::what_if::run(context, args).await,
         CliCommand::Drill(command) => failover::drill::run(context, command).await,
         CliCommand::Evacuate(args) => failover::evacuate::run(context, args).await,
+        CliCommand::PublicDns => setup::public_dns::run(context).await,
         CliCommand::Capture(command) => setup::capture::run(&command),
         CliCommand::Reload(args) => setup::reload::run(args.admin, http::Method::POST, "/reload").await,
         CliCommand::HotRestart { daemon } => crate::daemon::hot_restart::request_hot_restart(&daemon).await,

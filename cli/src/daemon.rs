@@ -18,6 +18,7 @@ use mesh::{
     runtime::{ExitPolicy, Shutdown, TaskSupervisor},
 };
 use tokio::signal::unix::{SignalKind, signal};
+use tracing::info;
 
 use self::{config::parse_proxy_config, hot_restart::run_restartable, reload::ReloadableConfig};
 use crate::{
@@ -29,7 +30,7 @@ use crate::{
 #[cfg(test)]
 pub(crate) use self::config::widen_listeners;
 pub(crate) use self::{
-    config::{load_gateway_config, load_proxy_config, load_registry_config},
+    config::{load_extended_registry_config, load_gateway_config, load_proxy_config, load_registry_config},
     pod::RestoreVolume,
     reload::parse_config,
 };
@@ -43,16 +44,21 @@ pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
         true => Some(pod::add_registry_config(&mut settings, &stop).await?),
         false => None,
     };
-    let (file, config) = ReloadableConfig::read(settings, registry::Config::parse)?;
+    let (file, config) = ReloadableConfig::read(settings, registry::ExtendedConfig::parse)?;
     file.reload_on_hangup(signal(SignalKind::hangup())?, |_| false, drop, &stop);
     if let Some(cluster) = cluster {
         return Box::pin(pod::run_registry_pod(cluster, config, stop)).await;
     }
 
-    let (data_dir, is_first_start) = (config.data_dir.clone(), args.join.is_some());
+    let (data_dir, is_first_start) = (config.base.data_dir.clone(), args.join.is_some());
     let saved_token = || mesh::input::read_credential(data_dir.join(machine::NODE_TOKEN_FILE)).ok();
     let join = args.join.or_else(saved_token).map(registry::NodeJoinCredential::Token);
-    let ended = registry::run(config, join, stop).await.or_fail();
+    let running = async {
+        let node = registry::start_extended(registry::NodeEnvironment::real(&config.base), config, join, stop).await?;
+        info!(node = %node.node, addresses = ?node.addresses, "registry node started");
+        node.wait_until_stopped().await
+    };
+    let ended = Box::pin(running).await.or_fail();
     if is_first_start {
         // That start is often by hand, and the next one by the unit.
         machine::give_to_unit_user(&data_dir)?;

@@ -17,7 +17,10 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ),
     ("Object", "apply get describe diff delete lint migrate history rollback"),
     ("Service", "services endpoints resolve rollout tenants"),
-    ("Multi-Region", "peer export unexport exports what-if drill evacuate"),
+    (
+        "Multi-Region",
+        "peer export unexport exports what-if drill evacuate public-dns",
+    ),
     ("Monitoring", "status top slo events dashboard"),
     ("Troubleshooting", "doctor why tap trace"),
     (

@@ -468,6 +468,7 @@ mod tests {
             "signer",
             "certificates",
             "backup",
+            "publicDns",
         ];
         helm.args(absent.map(|key| format!("--set={key}=null")));
         let output = helm.output().unwrap();
@@ -528,6 +529,17 @@ mod tests {
             (
                 ChartValues::default(),
                 &["cni.enabled=true", "ingress.enabled=true"],
+                &[],
+            ),
+            (
+                ChartValues::default(),
+                &[
+                    "ingress.enabled=true",
+                    "networkPolicy.enabled=true",
+                    "publicDns.zone=app.example.com",
+                    r#"publicDns.nameServers=["ns.app.example.com=192.0.2.1,2001:db8::1"]"#,
+                    r#"publicDns.services=["public-isthmus-dns.shop"]"#,
+                ],
                 &[],
             ),
         ] {

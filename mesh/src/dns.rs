@@ -5,16 +5,19 @@
 //! Other names that a proxy routes (`pay.shop`, `pay.shop.svc.cluster.local`) resolve if the service exists, as do
 //! ServiceEntry hosts when traffic is captured. Everything else is forwarded to the upstream servers, or refused if
 //! there are none. In a pod, the cluster's DNS is asked first for the names that it owns; see `name_owner`.
-//! On request, a proxy also serves the zone `consul`.
+//! On request, a proxy also serves the zone `consul`. The server in `public` is a separate one.
 
 mod answer;
 mod client_limits;
+mod delegation;
 mod external;
 mod forward;
 mod ip_families;
 mod name;
 mod name_owner;
 mod original_server;
+#[doc(hidden)]
+pub mod public;
 mod resolv_conf;
 mod server;
 mod settings;
@@ -22,6 +25,8 @@ mod source;
 mod zone;
 
 pub use answer::{DnsLookupResult, resolve_for_display, respond_locally};
+#[doc(hidden)]
+pub use delegation::{fetch_delegation, probe_name_servers};
 pub use forward::{DnsUpstreams, match_upstream_response};
 pub use ip_families::detect_ip_families;
 pub use original_server::original_server_rules;

@@ -26,6 +26,7 @@ mod health;
 mod listeners;
 mod maintenance;
 mod proxy_protocol;
+mod public_endpoint;
 mod request;
 mod routes;
 mod state;

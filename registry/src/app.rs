@@ -23,11 +23,11 @@ use tracing::{info, warn};
 use self::{
     background::spawn_background_tasks,
     credentials::{load_identity, load_metadata_or_join, refresh_identity_from_catalog},
-    listeners::{BoundListeners, serve_dns},
+    listeners::{BoundListeners, serve_dns, wrap_listen_error},
 };
 use crate::{
     api::{self, peer_messages},
-    config::Config,
+    config::{Config, ExtendedConfig},
     discovery::registration::DuplicateIdDetector,
     federation::{self, FederationHandle},
     measurements::observe::{events::EventRecorder, traffic::TrafficStore},
@@ -41,6 +41,7 @@ use crate::{
         },
         metrics::RegistryMetrics,
     },
+    operations::public_dns::serve_public_zone,
     store::{
         raft::{GrpcTransport, RaftReplica, ReplicaCheck, ReplicaEnv, storage::ReplicaStorage},
         watch::WatchHub,
@@ -74,21 +75,33 @@ pub fn start_on(
     join: Option<NodeJoinCredential>,
     stop: Shutdown,
 ) -> BoxFuture<'static, Result<Running, RegistryNodeError>> {
+    start_extended(machine, config.into(), join, stop)
+}
+
+/// Like [`start_on`], with the tables that [`Config`] lacks.
+#[doc(hidden)]
+pub fn start_extended(
+    machine: NodeEnvironment,
+    config: ExtendedConfig,
+    join: Option<NodeJoinCredential>,
+    stop: Shutdown,
+) -> BoxFuture<'static, Result<Running, RegistryNodeError>> {
     // Boxed, so that the node is compiled in this crate: an `async fn` is compiled by each crate that awaits it.
     Box::pin(start_node(machine, config, join, stop))
 }
 
 async fn start_node(
     machine: NodeEnvironment,
-    mut config: Config,
+    mut extended: ExtendedConfig,
     join: Option<NodeJoinCredential>,
     stop: Shutdown,
 ) -> Result<Running, RegistryNodeError> {
-    let signer = ConfiguredSigner::new(&config, machine.signer.clone())?;
-    let disk = NodeDataDir::new(&config.data_dir);
-    let record = load_metadata_or_join(&config, &disk, join).await?;
-    config.trust_domain = record.trust_domain.clone();
-    let start = |record, check| Box::pin(try_start(config.clone(), record, machine.clone(), check));
+    let signer = ConfiguredSigner::new(&extended.base, machine.signer.clone())?;
+    let disk = NodeDataDir::new(&extended.base.data_dir);
+    let record = load_metadata_or_join(&extended.base, &disk, join).await?;
+    extended.base.trust_domain = record.trust_domain.clone();
+    let config = &extended.base;
+    let start = |record, check| Box::pin(try_start(extended.clone(), record, machine.clone(), check));
     let member = disk.read_member();
     let member = member.filter(|it| it.metadata.node == record.node && !it.others.is_empty());
     let check = member
@@ -97,7 +110,7 @@ async fn start_node(
     let running = match start(record.clone(), check).await {
         Err(RegistryNodeError::Replica(error)) if error.is_damage() => {
             let Some(member) = member else {
-                salvage_lone_node(&config);
+                salvage_lone_node(config);
                 return Err(error.into());
             };
             warn!(
@@ -105,7 +118,7 @@ async fn start_node(
                 "asking the other nodes to replace this one. If no majority of them can be started, keep all data \
                  directories, and restore what `isthmus --local registry snapshot save` gets from the most recent node"
             );
-            let replacing = stop.run_until_triggered(Box::pin(replace_damaged_member(&config, member)));
+            let replacing = stop.run_until_triggered(Box::pin(replace_damaged_member(config, member)));
             let replaced = replacing.await.ok_or(error)??;
             start(replaced, ReplicaCheck::Readable).await?
         }
@@ -121,7 +134,7 @@ async fn start_node(
 }
 
 async fn try_start(
-    config: Config,
+    config: ExtendedConfig,
     record: NodeMetadata,
     machine: NodeEnvironment,
     check: ReplicaCheck,
@@ -147,7 +160,10 @@ async fn transfer_leadership_and_stop(requested: Shutdown, replica: RaftReplica,
 }
 
 async fn assemble_node(
-    config: Config,
+    ExtendedConfig {
+        base: config,
+        public_dns,
+    }: ExtendedConfig,
     record: NodeMetadata,
     check: ReplicaCheck,
     machine: NodeEnvironment,
@@ -222,10 +238,15 @@ async fn assemble_node(
         pod_directory: machine.pod_directory,
         redirects_pods: Default::default(),
         has_outdated_verifiers: Default::default(),
+        public_dns: Default::default(),
         addresses: OnceLock::new(),
         diagnose_permits: Arc::new(Semaphore::new(api::DIAGNOSES_MAX)),
     });
     let dns = serve_dns(&context, &metrics).await?;
+    if let Some(public_dns) = public_dns {
+        let serving = serve_public_zone(&context, public_dns, &metrics).await;
+        serving.map_err(wrap_listen_error("public_dns.listen"))?;
+    }
     let addresses = bound.serve(&context, &metrics, &ready, dns)?;
     // Cannot fail: the addresses are set only here.
     let _ = context.addresses.set(addresses);

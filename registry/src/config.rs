@@ -13,7 +13,7 @@ use std::{
 };
 
 use mesh::{
-    dns,
+    dns::{self, public::PublicDnsConfig},
     identity::TrustDomain,
     model::{ClusterId, NodeId, RegionId, Timestamp, Zone},
     ops::{ConfigErrors, ConfigSection},
@@ -168,10 +168,40 @@ pub struct AuthorityFiles {
     pub root: PathBuf,
 }
 
-impl Config {
+/// A [`Config`] with the tables that were added after its release.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct ExtendedConfig {
+    pub base: Config,
+    /// `[public_dns]`: the public zone. Off by default.
+    pub public_dns: Option<PublicDnsConfig>,
+}
+
+impl ExtendedConfig {
     /// Parses and validates the text of a configuration file. The error lists all problems at once.
     pub fn parse(text: &str) -> Result<Self, ConfigErrors> {
         let file = ConfigSection::parse(text)?;
+        let public_dns = read_section(&file, "public_dns", |section| {
+            file.has("public_dns").then(|| PublicDnsConfig::read(section))?
+        });
+        let base = Config::read(file)?;
+        Ok(Self { base, public_dns })
+    }
+}
+
+impl From<Config> for ExtendedConfig {
+    fn from(base: Config) -> Self {
+        Self { base, public_dns: None }
+    }
+}
+
+impl Config {
+    /// Like [`ExtendedConfig::parse`], but only validates the newer tables.
+    pub fn parse(text: &str) -> Result<Self, ConfigErrors> {
+        ExtendedConfig::parse(text).map(|config| config.base)
+    }
+
+    fn read(file: ConfigSection) -> Result<Self, ConfigErrors> {
         let region: Option<RegionId> = file.required("region");
         let trust_domain = file.optional::<TrustDomain>("trust_domain");
         let data_dir: Option<PathBuf> = file.required("data_dir");

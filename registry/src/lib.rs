@@ -20,8 +20,8 @@ mod node;
 mod operations;
 mod store;
 
-pub use app::{Running, run, start, start_on};
-pub use config::Config;
+pub use app::{Running, run, start, start_extended, start_on};
+pub use config::{Config, ExtendedConfig};
 pub use discovery::ingest;
 pub use identity::{authority, authz, pod_directory};
 pub use measurements::quota;

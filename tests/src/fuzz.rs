@@ -236,6 +236,25 @@ pub fn fuzz_dns_request(data: &[u8]) {
         assert_eq!(reply[..2], data[..2], "the id");
         assert!(reply[2] & 0x80 != 0 && data[2] & 0x80 == 0, "a response, to a request");
     }
+    if let Some(reply) = load_public_zone().respond(data, false, 0) {
+        assert!(reply.len() <= 1232 && reply[..2] == data[..2] && data[2] & 0x80 == 0);
+        hickory_proto::op::Message::from_vec(&reply).expect("a valid response");
+    }
+}
+
+/// The zone `com`, in which the seed `example.com` is an alias.
+fn load_public_zone() -> &'static dns::public::PublicZone {
+    static ZONE: OnceLock<dns::public::PublicZone> = OnceLock::new();
+    ZONE.get_or_init(|| {
+        let text = "listen = '127.0.0.1:0'\nzone = 'com'\nname_servers = ['ns.com=192.0.2.1']\nservices = ['a.b']";
+        let section = mesh::ops::ConfigSection::parse(text).expect("valid TOML");
+        let host = mesh::edge::PublicHost {
+            choices: vec![(1.0, mesh::edge::PublicTarget::Name("lb.test".to_owned()))],
+            ..Default::default()
+        };
+        let config = dns::public::PublicDnsConfig::read(&section).expect("a valid table");
+        dns::public::PublicZone::new(&config, &[("example.com".to_owned(), host)].into())
+    })
 }
 
 /// Checks an upstream DNS response against its request. The input is a two-byte request length, the request and the

@@ -5,6 +5,7 @@ mod cluster;
 mod finding;
 mod gather;
 mod judge;
+mod public_dns;
 #[cfg(test)]
 mod tests;
 

@@ -10,6 +10,7 @@ pub(crate) mod inject;
 pub(crate) mod install;
 pub(crate) mod join;
 pub(crate) mod ports;
+pub(crate) mod public_dns;
 pub(crate) mod registry;
 pub(crate) mod reload;
 mod snapshot_file;

@@ -8,7 +8,11 @@ use super::{launch, reload::ReloadableConfig};
 use crate::{args::ConfigSource, failure::CliResult, memory, render};
 
 pub(crate) fn load_registry_config(path: &Path) -> CliResult<registry::Config> {
-    ReloadableConfig::read(path, registry::Config::parse).map(|(_, config)| config)
+    load_extended_registry_config(path).map(|config| config.base)
+}
+
+pub(crate) fn load_extended_registry_config(path: &Path) -> CliResult<registry::ExtendedConfig> {
+    ReloadableConfig::read(path, registry::ExtendedConfig::parse).map(|(_, config)| config)
 }
 
 pub(crate) fn load_gateway_config(path: &Path) -> CliResult<eastwest_gateway::Config> {

@@ -108,9 +108,10 @@ fn format_federation_override(address: &str) -> String {
 /// Runs a registry node until shutdown. The first node creates the region, and the others join automatically.
 pub(crate) async fn run_registry_pod(
     cluster: Arc<KubeClusterClient>,
-    config: registry::Config,
+    extended: registry::ExtendedConfig,
     stop: Shutdown,
 ) -> CliResult {
+    let config = extended.base.clone();
     let failed = |error: registry::RegistryNodeError| CliError::new(CliExitCode::Failed, error);
     let invitation = match registry::is_new_node(&config).map_err(failed)? {
         true => create_or_join_region(&cluster, &config, &stop).await?,
@@ -123,9 +124,8 @@ pub(crate) async fn run_registry_pod(
         signer: build_signer(&cluster, &config),
         ..NodeEnvironment::real(&config)
     };
-    let known = config.clone();
     let own = Shutdown::default();
-    let starting = Box::pin(registry::start_on(machine, config, invitation, own.clone()));
+    let starting = Box::pin(registry::start_extended(machine, extended, invitation, own.clone()));
     let Some(started) = stop.run_until_triggered(starting).await else {
         return Ok(());
     };
@@ -138,15 +138,15 @@ pub(crate) async fn run_registry_pod(
     info!(node = %running.node, addresses = ?running.addresses, "registry node started");
     tokio::select! {
         () = stop.triggered() => {}
-        () = sync_trust_and_address(&cluster, &known, &running) => {}
+        () = sync_trust_and_address(&cluster, &config, &running) => {}
         () = Box::pin(cluster.refresh_keys_forever()) => {}
         () = Box::pin(cluster.run_discovery(&discovery)) => {}
     }
-    let has_left = is_pod_scaled_down(&cluster, &known).await && leave_raft_group(&running).await;
+    let has_left = is_pod_scaled_down(&cluster, &config).await && leave_raft_group(&running).await;
     own.trigger();
     let finished = running.wait_until_stopped().await;
     if has_left {
-        return registry::forget_node(&known).map_err(failed);
+        return registry::forget_node(&config).map_err(failed);
     }
     finished.map_err(failed)
 }

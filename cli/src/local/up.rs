@@ -41,7 +41,8 @@ pub(crate) async fn run(args: &UpArgs, printer: OutputPrinter) -> CliResult {
     if is_new {
         settings::write_region_config(&regions, &region, args.advertise.as_deref())?;
     }
-    let registry = daemon::load_registry_config(&region.registry_config_path())?;
+    let extended = daemon::load_extended_registry_config(&region.registry_config_path())?;
+    let registry = &extended.base;
     let gateway = daemon::load_gateway_config(&region.gateway_config_path())?;
     let advertised = registry.advertise.api.rsplit_once(':');
     let advertised = advertised.map(|(host, _)| host.trim_matches(['[', ']']));
@@ -55,7 +56,7 @@ pub(crate) async fn run(args: &UpArgs, printer: OutputPrinter) -> CliResult {
     daemon::init_logging(&(&args.log).into())?;
     lab::raise_file_limit()?;
     let stop = daemon::stop_on_signals()?;
-    init_region(&region, &registry).await?;
+    init_region(&region, registry).await?;
     let mut names = regions.list().into_iter().map(|region| region.name);
     let other = names.find(|name| *name != region.name);
     let up = StartupSummary {
@@ -66,7 +67,7 @@ pub(crate) async fn run(args: &UpArgs, printer: OutputPrinter) -> CliResult {
         gateway: gateway.advertise.clone(),
         region,
     };
-    Box::pin(serve_region(registry, gateway, up, stop, printer)).await
+    Box::pin(serve_region(extended, gateway, up, stop, printer)).await
 }
 
 /// Initializes the region unless it already exists.
@@ -154,7 +155,7 @@ fn lock_region(region: &LocalRegion) -> CliResult<fs::File> {
 
 /// Runs both daemons. The gateway depends on the registry, so it starts after it and stops before it.
 async fn serve_region(
-    registry: registry::Config,
+    registry: registry::ExtendedConfig,
     gateway: eastwest_gateway::Config,
     up: StartupSummary,
     stop: Shutdown,
@@ -162,7 +163,8 @@ async fn serve_region(
 ) -> CliResult {
     let failed = |error| CliError::new(CliExitCode::Failed, error).context("the registry failed");
     let registry_stop = Shutdown::default();
-    let node = Box::pin(registry::start(registry, None, registry_stop.clone())).await;
+    let machine = registry::NodeEnvironment::real(&registry.base);
+    let node = registry::start_extended(machine, registry, None, registry_stop.clone()).await;
     let node = node.map_err(failed)?;
     let ready = node.ready.clone();
     let mut node = pin!(node.wait_until_stopped());

@@ -143,6 +143,23 @@ ingress:
   resources:
     requests: {cpu: 20m, memory: 32Mi}
 
+# The registry serves a public zone that leads users to healthy ingresses. See docs/guides/public-dns.md.
+publicDns:
+  # The delegated domain, such as app.example.com. Empty turns it off.
+  zone: ""
+  # The name servers of all regions, such as ["ns-eu.app.example.com=203.0.113.53", "ns-us.app.example.com=198.51.100.53"].
+  nameServers: []
+  # The Gateways to publish with their load balancers' addresses, each as GATEWAY-isthmus-dns.NAMESPACE.
+  services: []
+  ttl: 5s
+  # UDP responses per second to one network of clients. 0 is no limit.
+  responsesPerSource: 200
+  service:
+    # LoadBalancer, NodePort or ClusterIP. The load balancer must support UDP and TCP on one port.
+    type: LoadBalancer
+    # For example those that give the load balancer the address in nameServers.
+    annotations: {}
+
 # Defaults for injected sidecars. A change applies to new pods.
 sidecar:
   # A busy node divides CPU by requests. Add limits for namespaces with a ResourceQuota on limits. The annotations

@@ -21,6 +21,9 @@ pub struct IngressSettings {
     pub(crate) service: IngressServiceSettings,
     /// Keys of the pods' `[ingress]` table.
     pub(crate) config: BTreeMap<String, Value>,
+    /// The chart's `publicDns.services`. Their Gateways' pods get the addresses of their load balancers.
+    #[serde(rename = "publicServices")]
+    pub(crate) public_services: Vec<String>,
     #[serde(deserialize_with = "read_resources")]
     pub(crate) resources: SidecarResources,
 }
@@ -58,6 +61,7 @@ impl Default for IngressSettings {
             drain_delay_seconds: 25,
             service: IngressServiceSettings::default(),
             config: BTreeMap::new(),
+            public_services: Vec::new(),
             resources: SidecarResources::default(),
         }
     }

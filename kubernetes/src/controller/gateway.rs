@@ -286,7 +286,8 @@ impl<'a> GatewayReconciler<'a> {
         if let (false, Ok(address)) = (deployment.has_parameters, &deployment.requested)
             && let Some(service) = resources.build_service(&list_exposed_ports(spec, status), *address, settings)
         {
-            let pods = resources.build_deployment(settings, &self.context.mesh.load());
+            let settings = resources.add_public_addresses(settings, &deployment.addresses);
+            let pods = resources.build_deployment(&settings, &self.context.mesh.load());
             wanted.extend([resources.build_account(), service, pods]);
         }
         deployment

@@ -147,7 +147,7 @@ impl TemplateContext<'_> {
             ("or", [one, other]) => if is_truthy(one) { one } else { other }.clone(),
             ("dict", []) => Map::new().into(),
             ("dict", [Value::String(key), value]) => Map::from_iter([(key.clone(), value.clone())]).into(),
-            // Only for maps of strings. The first map wins.
+            // Only for maps that have no nested map in common. The first map wins.
             ("merge", [Value::Object(first), Value::Object(second)]) => {
                 Map::from_iter(second.clone().into_iter().chain(first.clone())).into()
             }

@@ -3,7 +3,7 @@
 //! the proxy's `edge` module. Deterministic, no I/O.
 //!
 //! Layers, lowest first: `condition`, `hostname` < `references` < `backend_tls`, `listener` < `frontend` < `attach` <
-//! `rule` < `rule_index` < `compiled`, `review`, `status` < `ambiguity`.
+//! `rule` < `rule_index` < `compiled`, `public`, `review`, `status` < `ambiguity`.
 
 mod ambiguity;
 mod attach;
@@ -13,6 +13,7 @@ mod condition;
 mod frontend;
 mod hostname;
 mod listener;
+mod public;
 mod references;
 mod review;
 mod rule;
@@ -26,6 +27,11 @@ pub use compiled::{CompiledGateway, EdgeDecision};
 pub use condition::StatusCondition;
 pub use frontend::{GATEWAY_NAME_LABEL, GatewaySelector, list_gateways};
 pub use listener::{ClientValidation, EdgeListener, EdgePort, PortProtocol};
+#[doc(hidden)]
+pub use public::{
+    PUBLIC_SERVICE_PORT, PUBLIC_TARGET_LABEL, PublicHost, PublicHostPlanner, PublicHosts, PublicTarget,
+    build_host_labels, is_in_zone, parse_domain_name,
+};
 pub use review::{GatewayReviewer, INGRESS_WARNING_PREFIX};
 pub use rule::EdgeRule;
 pub use status::{ClusterFacts, GatewayStatus, ListenerSetStatus, ListenerStatus, PolicyStatus, RouteParentStatus};

@@ -211,7 +211,7 @@ pub fn match_upstream_response(response: &[u8], request: &[u8]) -> Option<Vec<u8
     is_match.then(|| [&request[..2], &response[2..]].concat())
 }
 
-async fn query_udp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, ForwardError> {
+pub(super) async fn query_udp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, ForwardError> {
     let any: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -233,7 +233,7 @@ async fn query_udp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, Forwar
     }
 }
 
-async fn query_tcp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, ForwardError> {
+pub(super) async fn query_tcp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, ForwardError> {
     let mut stream = TcpStream::connect(server).await?;
     write_tcp_message(&mut stream, request).await?;
     let response = read_tcp_message(&mut stream).await?;

@@ -3,7 +3,7 @@
 //! spawns a task per datagram and does not limit connections.
 
 mod resolve;
-mod udp;
+pub(super) mod udp;
 
 use std::{
     io,
@@ -43,10 +43,10 @@ use crate::{
 };
 
 /// Maximum UDP request size, far above a request with EDNS options and a cookie.
-const REQUEST_BYTES_MAX: usize = 4096;
+pub(super) const REQUEST_BYTES_MAX: usize = 4096;
 /// Attempts to find an ephemeral port that is free for both UDP and TCP.
 const BIND_ATTEMPTS_MAX: usize = 16;
-const RESOLV_CONF: &str = "/etc/resolv.conf";
+pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Why the DNS server could not start.
 #[derive(Debug, Error)]
@@ -209,7 +209,7 @@ pub async fn start_dns_server(
     Ok(RunningDnsServer { address })
 }
 
-async fn bind_udp_and_tcp(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
+pub(super) async fn bind_udp_and_tcp(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut attempt = 1;
     loop {
         let udp = match inherit_socket(socket2::Type::DGRAM, &listen.into()) {

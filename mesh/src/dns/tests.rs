@@ -48,7 +48,13 @@ fn build_test_service(name: &str, headless: bool, ports: &[(&str, u16)]) -> Serv
 }
 
 /// Builds an endpoint in zone `<region>-a`, or `<region>-b` if its unique `id` ends in `-b`.
-fn build_test_endpoint(service: &str, id: &str, region: &str, address: &str, state: EndpointState) -> Endpoint {
+pub(super) fn build_test_endpoint(
+    service: &str,
+    id: &str,
+    region: &str,
+    address: &str,
+    state: EndpointState,
+) -> Endpoint {
     let zone = if id.ends_with("-b") { "b" } else { "a" };
     Endpoint {
         id: id.parse().unwrap(),
@@ -122,7 +128,7 @@ fn derive_virtual_ips(name: &str) -> [IpAddr; 2] {
     compute_virtual_ips(&ServiceName::parse(name).unwrap(), 0)
 }
 
-fn evacuation_override(region: &str, percent: u8) -> CatalogResource {
+pub(super) fn evacuation_override(region: &str, percent: u8) -> CatalogResource {
     CatalogResource::Override(TrafficOverride {
         id: "drill-1".parse().unwrap(),
         region: RegionId::parse(region).unwrap(),

@@ -24,6 +24,7 @@ use super::{
     health::EdgeHealth,
     listeners::start_listeners,
     maintenance::persist_maintenance,
+    public_endpoint::{add_public_service, report_public_endpoint},
     routes::GatewayUpdater,
     state::{EdgeState, PublishedGateway},
 };
@@ -61,7 +62,7 @@ pub struct RunningIngress {
     state: Arc<EdgeState>,
     health: EdgeHealth,
     drainer: DrainSignal,
-    attachment: LeaseAttachment,
+    attachment: Arc<LeaseAttachment>,
     drain: DrainConfig,
     shutdown: Shutdown,
 }
@@ -124,7 +125,7 @@ async fn start_components(
         start_listeners(&served, secrets, open_ports, opening_ports);
         updater.follow(&served.gateway).await;
     });
-    let attachment = register_ingress(&config, runtime);
+    let attachment = register_ingress(&config, &state, &health);
     let (pages, drainer) = (listeners.pages, health.build_drain_signal());
     let routes = runtime
         .admin_routes(INDEX_PAGE, &state.outbound)
@@ -169,9 +170,9 @@ fn build_edge_state(config: &IngressConfig, runtime: WorkloadRuntime, health: &E
     }
 }
 
-/// Registers a workload without services. Its lease carries traffic reports, taps and rate limits.
-fn register_ingress(config: &IngressConfig, runtime: &WorkloadRuntime) -> LeaseAttachment {
-    let mut registered = config.proxy.clone();
+/// Registers a workload whose only service is that for public DNS. Its lease carries traffic reports, taps and rate limits.
+fn register_ingress(config: &IngressConfig, state: &Arc<EdgeState>, health: &EdgeHealth) -> Arc<LeaseAttachment> {
+    let (runtime, mut registered) = (&state.runtime, config.proxy.clone());
     for (key, value) in config.selector().registration_labels() {
         registered.workload.labels.insert(key.to_owned(), value.to_owned());
     }
@@ -179,8 +180,19 @@ fn register_ingress(config: &IngressConfig, runtime: &WorkloadRuntime) -> LeaseA
     registered.workload.pod = None;
     let telemetry = Arc::clone(&runtime.telemetry);
     let attach = runtime.attach_config(TrafficSource::new(move || telemetry.take_traffic_report()));
-    let attachment = runtime.register(attach, build_registration(&registered, registered.inbound.listen));
-    attachment.set_state(EndpointState::Ready);
+    let mut registration = build_registration(&registered, registered.inbound.listen);
+    let Some(service) = config.public_service() else {
+        let attachment = runtime.register(attach, registration);
+        attachment.set_state(EndpointState::Ready);
+        return Arc::new(attachment);
+    };
+
+    add_public_service(&mut registration, &service);
+    let attachment = Arc::new(runtime.register(attach, registration.clone()));
+    let reporting = report_public_endpoint(registration, Arc::clone(&attachment), Arc::clone(state), health.clone());
+    runtime
+        .tasks
+        .spawn_until_shutdown("public-endpoint", ExitPolicy::StopProcess, reporting);
     attachment
 }
 

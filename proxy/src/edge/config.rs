@@ -8,8 +8,8 @@ use std::{
 };
 
 use mesh::{
-    edge::{GATEWAY_CLASS, GatewaySelector},
-    model::ServiceAccount,
+    edge::{GATEWAY_CLASS, GatewaySelector, PUBLIC_TARGET_LABEL, PublicTarget},
+    model::{ServiceAccount, ServiceName},
     ops::{ConfigErrors, ConfigSection},
     rules::IpRange,
 };
@@ -118,6 +118,7 @@ impl IngressConfig {
         let has_services_max = file.section("outbound").section("demand").has("services_max");
         let section = file.section("ingress");
         let mut edge = EdgeConfig::read(&section);
+        let public_target = read_public_target(&section);
         section.finish_section();
         let account = derive_gateway_account(&file, edge.gateway.as_deref());
         file.finish()?;
@@ -131,9 +132,24 @@ impl IngressConfig {
         if !has_services_max {
             proxy.outbound.demand.services_max = BACKEND_SERVICES_MAX;
         }
-        // Registration requires an address. It is never published, because an ingress has no endpoints.
+        // Registration requires an address. Nothing connects to it.
         proxy.workload.address.get_or_insert(Ipv4Addr::LOCALHOST.into());
-        Ok(Self { proxy, edge })
+        let mut config = Self { proxy, edge };
+        if let Some(target) = public_target {
+            let labels = &mut config.proxy.workload.labels;
+            labels.insert(PUBLIC_TARGET_LABEL.to_owned(), target.to_string());
+            if config.public_service().is_none() {
+                let error = "ingress.public_addresses: needs a Gateway whose name has no dot and at most 51 characters";
+                return Err(ConfigErrors(vec![error.to_owned()]));
+            }
+        }
+        Ok(config)
+    }
+
+    /// The service that the ingress is an endpoint of, if it has a public address.
+    pub(super) fn public_service(&self) -> Option<ServiceName> {
+        let is_public = self.proxy.workload.labels.contains_key(PUBLIC_TARGET_LABEL);
+        self.selector().public_service().filter(|_| is_public)
     }
 
     /// The Gateways that this ingress serves.
@@ -154,6 +170,17 @@ impl IngressConfig {
     pub(crate) fn describe(&self) -> String {
         format!("{:#?}\n{}", self.edge, self.proxy.describe())
     }
+}
+
+/// `ingress.public_addresses`: what public DNS returns for this ingress. It is kept as a label of the workload.
+fn read_public_target(section: &ConfigSection) -> Option<PublicTarget> {
+    let entries: Vec<String> = section
+        .optional("public_addresses")
+        .filter(|it: &Vec<_>| !it.is_empty())?;
+    let parsed = PublicTarget::parse(&entries.join(","));
+    parsed
+        .map_err(|error| section.add_error("public_addresses", error))
+        .ok()
 }
 
 /// The account `<gateway>-isthmus`, unless the file sets one.

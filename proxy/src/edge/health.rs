@@ -10,12 +10,15 @@ use arc_swap::ArcSwap;
 use axum::{Router, http::StatusCode, routing::any};
 use mesh::{
     edge::EdgeListener,
-    model::{Timestamp, View, WorkloadId},
+    model::{EndpointState, Timestamp, View, WorkloadId},
     runtime::{Readiness, clock},
 };
 
 use super::state::EdgeState;
 use crate::pages::DrainSignal;
+
+const DRAINING: &str = "draining";
+const EVACUATED: &str = "evacuated";
 
 /// The ports of the Gateway that have a socket.
 pub(super) type OpenPorts = Arc<ArcSwap<Vec<u16>>>;
@@ -89,11 +92,23 @@ impl EdgeHealth {
             .views
             .load()
             .is_ingress_out(id.as_str(), now)
-            .then_some("evacuated"));
+            .then_some(EVACUATED));
         // Backends refuse an ingress whose own certificate is expired or revoked.
         (!state.runtime.identity.is_usable(now))
             .then_some("no identity")
             .or(failure)
+    }
+
+    /// The state for public DNS. An evacuated ingress still serves, and the plan already accounts for its region's.
+    pub(super) fn derive_endpoint_state(&self, now: Timestamp) -> EndpointState {
+        let is_out =
+            |(state, id): &(Arc<EdgeState>, WorkloadId)| state.runtime.views.load().is_ingress_out(id.as_str(), now);
+        match self.find_failure(now) {
+            Some(EVACUATED) if self.started.get().is_some_and(is_out) => EndpointState::Serving,
+            None | Some(EVACUATED) => EndpointState::Ready,
+            Some(DRAINING) => EndpointState::Draining,
+            Some(_) => EndpointState::Unhealthy,
+        }
     }
 
     pub(super) fn routes(&self) -> Router {
@@ -111,13 +126,13 @@ impl EdgeHealth {
 fn find_health_failure(pending: &[&str], listener_count: usize, view: &View, now: Timestamp) -> Option<&'static str> {
     let mut overrides = view.overrides(now);
     if pending.contains(&"draining") {
-        Some("draining")
+        Some(DRAINING)
     } else if !pending.is_empty() {
         Some("starting")
     } else if listener_count == 0 {
         Some("no listeners")
     } else if overrides.any(|order| Some(&order.region) == view.region() && order.percent >= 100) {
-        Some("evacuated")
+        Some(EVACUATED)
     } else {
         None
     }

@@ -47,7 +47,9 @@ pub(super) struct BoundListeners {
     bundle: Option<TcpListener>,
 }
 
-fn wrap_listen_error<E: Error + Send + Sync + 'static>(what: &'static str) -> impl FnOnce(E) -> RegistryNodeError {
+pub(super) fn wrap_listen_error<E: Error + Send + Sync + 'static>(
+    what: &'static str,
+) -> impl FnOnce(E) -> RegistryNodeError {
     move |source| RegistryNodeError::Listen {
         what,
         source: Box::new(source),

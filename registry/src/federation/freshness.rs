@@ -10,6 +10,8 @@ pub use crate::compat::federation_freshness::*;
 
 /// Disconnects shorter than this are not committed.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(2);
+/// A peer sends a ping each second, so after this long two are missing. Public DNS cannot wait for the stream's timeout.
+const SILENCE_MAX: Duration = Duration::from_millis(2500);
 /// Minimum interval between commits of a changed round-trip time.
 const ROUND_TRIP_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// An unchanged status is still committed this often, so that every node can report its age.
@@ -27,6 +29,14 @@ pub struct ObservedPeerStatus {
     pub is_round_trip_settled: bool,
     /// When the peer's last message arrived, if any.
     pub heard_at: Option<Timestamp>,
+}
+
+impl ObservedPeerStatus {
+    /// Counts a stream that is open but silent as disconnected.
+    pub(super) fn without_silent_stream(self, now: Timestamp) -> Self {
+        let connected = self.connected && self.heard_at.is_none_or(|at| now.since(at) < SILENCE_MAX);
+        Self { connected, ..self }
+    }
 }
 
 /// Whether the observed status should replace the recorded one in the catalog.
@@ -58,6 +68,18 @@ pub(super) fn round_trip_to_commit(recorded: Option<Duration>, seen: &ObservedPe
 mod tests {
     use super::*;
     use crate::store::catalog::testing::{parse_region, region_trust_domain};
+
+    #[test]
+    fn silent_stream_counts_as_disconnected() {
+        let seen = ObservedPeerStatus {
+            connected: true,
+            round_trip: None,
+            is_round_trip_settled: true,
+            heard_at: Some(Timestamp(1_000)),
+        };
+        let is_connected = |now| seen.without_silent_stream(Timestamp(now)).connected;
+        assert_eq!([0, 3_499, 3_500].map(is_connected), [true, true, false]);
+    }
 
     #[test]
     fn only_significant_changes_are_committed() {

@@ -170,8 +170,8 @@ impl PeerLink {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let (state, seen) = (self.shared.hub.state(), self.slot.observed_status());
-            let now = self.shared.clock.wall();
+            let (state, now) = (self.shared.hub.state(), self.shared.clock.wall());
+            let seen = self.slot.observed_status().without_silent_stream(now);
             let recorded = state.region_statuses().find(|status| status.region == self.peer);
             let Some(recorded) = recorded.filter(|recorded| freshness::should_commit(recorded, &seen, now)) else {
                 continue;

@@ -257,6 +257,7 @@ macro_rules! with_grpc_methods {
                 "GetDrillTraffic" [Registry] "the leader filters what it forwards to a peer"
                     fn get_drill_traffic(DrillTrafficQuery) -> DrillTrafficReport;
                 "GetPodWatchStatus" [Registry] fn get_pod_watch_status(pb::PodWatchStatusRequest) -> pb::PodWatchStatus;
+                "GetPublicDns" [Reader] fn get_public_dns(pb::PublicDnsRequest) -> pb::PublicDnsStatus;
             }
             "raft.v1.Raft" {
                 "AppendEntries" [Registry] "same incarnation of the region only";

@@ -11,6 +11,7 @@ use std::{
 };
 
 pub use addresses::Addresses;
+use arc_swap::ArcSwap;
 use mesh::{
     identity::{LocalIdentity, TrustDomain},
     model::{NodeId, OverrideId, Timestamp},
@@ -84,6 +85,8 @@ pub(crate) struct NodeContext {
     pub(crate) redirects_pods: tokio::sync::watch::Sender<bool>,
     /// Whether a proxy or peer of the region is too old to enforce revocations.
     pub(crate) has_outdated_verifiers: AtomicBool,
+    /// The public zone as this node serves it. Empty if it serves none.
+    pub(crate) public_dns: ArcSwap<admin_pb::PublicDnsStatus>,
     /// The listener addresses, set once they are bound.
     pub(crate) addresses: OnceLock<Addresses>,
     /// Limits concurrent `Diagnose` calls.

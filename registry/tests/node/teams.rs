@@ -26,7 +26,7 @@ const REFUSED: &str = "Diagnose SetDirectEndpoints ListDirectServices Resolve Pu
     CreateToken CreatePeerToken CreateNodeToken JoinPeer RemovePeer RepairPeer RotateAuthority GetAuthority RemoveNode \
     RequestAuthority CancelSigning ImportAuthority ReaddressNodes PromoteRegistry ReadmitMachines \
     StartDrill Evacuate ReleaseUnverified SaveSnapshot SetAccount RemoveAccount AddOperator TakeVisits ListEndpointLoad \
-    GetDrillTraffic GetPodWatchStatus AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
+    GetDrillTraffic GetPodWatchStatus GetPublicDns AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
     ListRevocations GetRevocationGaps";
 
 enum Expectation {

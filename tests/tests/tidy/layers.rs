@@ -27,7 +27,7 @@ const LAYERS: [(&str, &str); 10] = [
          node/environment node/history measurements/observe node/context operations/lookup node/cluster_rpc \
          node/gateway_probe discovery/ingest \
          node/lifecycle measurements/health operations/what_if operations/drill_monitor operations/drill \
-         operations/monitor operations/rollout api app",
+         operations/monitor operations/public_dns operations/rollout api app",
     ),
     (
         "proxy/src",

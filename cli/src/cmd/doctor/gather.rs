@@ -16,6 +16,7 @@ use proto::admin::v1::{
     StatusRequest,
 };
 
+use super::{finding::DoctorFinding, public_dns::check_public_zone};
 use crate::{
     args::GlobalOptions,
     cmd::{
@@ -56,6 +57,8 @@ pub(super) struct DoctorInputs {
     pub(super) outage: Option<Prediction>,
     /// Why `outage` was not requested.
     pub(super) outage_skipped: Option<String>,
+    /// Empty if no node serves a public zone.
+    pub(super) public_dns: Vec<DoctorFinding>,
 }
 
 #[derive(Debug)]
@@ -141,9 +144,13 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         status_warnings: Vec::new(),
         outage: None,
         outage_skipped: None,
+        public_dns: Vec::new(),
     };
     if let Some(identity) = identity {
         Box::pin(add_region_reports(&mut inputs, &identity, global.timeout)).await;
+        let responding = inputs.probes.iter().filter(|probe| probe.facts().is_some());
+        let nodes: Vec<_> = responding.map(|probe| probe.address.clone()).collect();
+        inputs.public_dns = Box::pin(check_public_zone(&nodes, &identity, global.timeout)).await;
     }
     Ok(inputs)
 }

@@ -75,6 +75,7 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
     run("spiffe", trust_domains::check_foreign_bundles, "");
     run("revocation", gaps::check_revocations, "");
     run("ingress", check_ingress, "");
+    all.extend_from_slice(&inputs.public_dns);
     all
 }
 

@@ -106,6 +106,7 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
         drills: None,
         outage: None,
         outage_skipped: None,
+        public_dns: Vec::new(),
     }
 }
 

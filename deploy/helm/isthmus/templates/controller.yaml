@@ -77,7 +77,11 @@ spec:
             - --set=sidecar.cni=true
 {{- end }}
 {{- if and .Values.ingress .Values.ingress.enabled }}
+{{- if and .Values.publicDns .Values.publicDns.services }}
+            - {{ merge (dict "publicServices" .Values.publicDns.services) .Values.ingress | toJson | toJson | printf "--set=ingress=%s" | quote }}
+{{- else }}
             - {{ .Values.ingress | toJson | toJson | printf "--set=ingress=%s" | quote }}
+{{- end }}
 {{- end }}
             - --set=admin.ready=0.0.0.0:15021
             - --set=admin.metrics=0.0.0.0:15090

@@ -18,6 +18,9 @@ spec:
 {{- if .Values.registry.bundleEndpoint }}
     - ports: [{port: 15018}]
 {{- end }}
+{{- if and .Values.publicDns .Values.publicDns.zone }}
+    - ports: [{port: 8054}, {port: 8054, protocol: UDP}]
+{{- end }}
     - ports: [{port: 15013}, {port: 15016}]
       from: [{podSelector: {matchLabels: {app.kubernetes.io/name: isthmus-registry}}}]
     - ports: [{port: 15016}]

@@ -76,6 +76,31 @@ spec:
 {{- if .Values.federation.service.nodePort }}
       nodePort: {{ .Values.federation.service.nodePort }}
 {{- end }}
+{{- if and .Values.publicDns .Values.publicDns.zone }}
+{{- if not (and .Values.publicDns.nameServers .Values.publicDns.services) }}
+{{- fail "publicDns.zone needs publicDns.nameServers and publicDns.services" }}
+{{- end }}
+---
+# For resolvers on the internet. It includes unready pods, because a node without a quorum still responds.
+apiVersion: v1
+kind: Service
+metadata:
+  name: isthmus-public-dns
+  namespace: isthmus-system
+  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
+  annotations: {{ .Values.publicDns.service.annotations | toJson }}
+spec:
+  type: {{ .Values.publicDns.service.type }}
+{{- if ne .Values.publicDns.service.type "ClusterIP" }}
+  # The rate limit needs the client's address.
+  externalTrafficPolicy: Local
+{{- end }}
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: isthmus-registry}
+  ports:
+    - {name: dns, port: 53, targetPort: 8054, protocol: UDP}
+    - {name: dns-tcp, port: 53, targetPort: 8054, protocol: TCP}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -147,6 +172,14 @@ spec:
             - --set=listen.dns=0.0.0.0:8053
 {{- if .Values.registry.bundleEndpoint }}
             - --set=listen.bundle=0.0.0.0:15018
+{{- end }}
+{{- if and .Values.publicDns .Values.publicDns.zone }}
+            - --set=public_dns.listen=0.0.0.0:8054
+            - {{ .Values.publicDns.zone | toJson | printf "--set=public_dns.zone=%s" | quote }}
+            - {{ .Values.publicDns.nameServers | toJson | printf "--set=public_dns.name_servers=%s" | quote }}
+            - {{ .Values.publicDns.services | toJson | printf "--set=public_dns.services=%s" | quote }}
+            - {{ .Values.publicDns.ttl | printf "--set=public_dns.ttl=%s" | quote }}
+            - {{ .Values.publicDns.responsesPerSource | toJson | printf "--set=public_dns.responses_per_source=%s" | quote }}
 {{- end }}
             # Kubernetes does not limit the Services that select a pod.
             - --set=limits.workload_services=256

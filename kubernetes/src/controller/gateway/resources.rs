@@ -6,6 +6,7 @@ use std::{
 };
 
 use kube::{ResourceExt, core::DynamicObject};
+use mesh::edge::GatewaySelector;
 use serde_json::{Value, json};
 
 use super::{
@@ -118,6 +119,38 @@ impl<'a> GatewayResources<'a> {
             metadata["annotations"][key] = value.as_str().into();
         }
         Some(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
+    }
+
+    /// Returns the settings for this Gateway's pods. If it is in public DNS, they name its load balancer, whose
+    /// `addresses` are entries of the Gateway's status.
+    pub(super) fn add_public_addresses(&self, settings: &IngressSettings, addresses: &[Value]) -> IngressSettings {
+        /// As many IPv6 addresses as fit into the label that carries them.
+        const ADDRESSES_MAX: usize = 6;
+        let of_type = |kind: &'static str| {
+            addresses
+                .iter()
+                .filter(move |it| it["type"] == kind)
+                .map(|it| &it["value"])
+        };
+        let mut public: Vec<_> = of_type("IPAddress").take(ADDRESSES_MAX).collect();
+        if public.is_empty() {
+            public.extend(of_type("Hostname").next());
+        }
+        let selector = self
+            .namespace
+            .parse()
+            .map(|it| GatewaySelector::Gateway(it, self.gateway.name_any().into()));
+        let service = selector.ok().and_then(|it| it.public_service());
+        let is_listed = service.is_some_and(|it| settings.public_services.contains(&it.to_string()));
+
+        let mut settings = settings.clone();
+        if is_listed && settings.service.kind == IngressServiceType::LoadBalancer && !public.is_empty() {
+            settings
+                .config
+                .entry("public_addresses".to_owned())
+                .or_insert(json!(public));
+        }
+        settings
     }
 
     /// The Deployment. It does not depend on listeners or routes, so that changing them restarts no pod.
@@ -277,6 +310,33 @@ mod tests {
         let infrastructure = json!({"labels": {"team": "web", INGRESS_LABEL: "other"}, "annotations": {"note": "x"}});
         let metadata = json!({"name": "public", "namespace": "shop", "uid": "1"});
         serde_json::from_value(json!({"metadata": metadata, "spec": {"infrastructure": infrastructure}})).unwrap()
+    }
+
+    #[test]
+    fn only_listed_gateways_get_their_load_balancer_as_public_address() {
+        let gateway = build_gateway();
+        let own = format!("{}-isthmus-dns.{}", gateway.name_any(), gateway.namespace().unwrap());
+        let (ip, name) = (
+            json!({"type": "IPAddress", "value": "192.0.2.1"}),
+            json!({"type": "Hostname", "value": "lb.test"}),
+        );
+        for (listed, kind, addresses, expected) in [
+            (
+                &*own,
+                "LoadBalancer",
+                vec![name.clone(), ip.clone()],
+                Some(json!(["192.0.2.1"])),
+            ),
+            (&own, "LoadBalancer", vec![name.clone(), name], Some(json!(["lb.test"]))),
+            (&own, "LoadBalancer", Vec::new(), None),
+            (&own, "ClusterIP", vec![ip.clone()], None),
+            ("other-isthmus-dns.shop", "LoadBalancer", vec![ip], None),
+        ] {
+            let settings =
+                serde_json::from_value(json!({"publicServices": [listed], "service": {"type": kind}})).unwrap();
+            let settings = GatewayResources::new(&gateway).add_public_addresses(&settings, &addresses);
+            assert_eq!(settings.config.get("public_addresses"), expected.as_ref());
+        }
     }
 
     #[test]

@@ -71,6 +71,12 @@ pub trait HealthObservations {
         let _ = tier;
         TierSteering::default()
     }
+
+    /// Whether the client needs a gateway to reach another cluster. Users outside the mesh do not.
+    #[doc(hidden)]
+    fn uses_gateways(&self) -> bool {
+        true
+    }
 }
 
 /// Reports every endpoint and gateway as up.
@@ -94,6 +100,10 @@ impl<E: HealthObservations + ?Sized> HealthObservations for &E {
 
     fn steering(&self, tier: &TierKey) -> TierSteering {
         (**self).steering(tier)
+    }
+
+    fn uses_gateways(&self) -> bool {
+        (**self).uses_gateways()
     }
 }
 

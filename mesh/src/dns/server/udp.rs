@@ -13,8 +13,8 @@ use nix::sys::socket::{
 use tokio::{io::Interest, net::UdpSocket};
 
 /// Both ends of a query.
-pub(super) struct ReturnPath {
-    pub(super) client: SocketAddr,
+pub(in crate::dns) struct ReturnPath {
+    pub(in crate::dns) client: SocketAddr,
     packet_info: Option<ControlMessageOwned>,
 }
 
@@ -28,7 +28,7 @@ pub(super) fn enable_packet_info(socket: &UdpSocket) -> io::Result<()> {
 }
 
 /// Cancel-safe.
-pub(super) async fn receive_query(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReturnPath)> {
+pub(in crate::dns) async fn receive_query(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, ReturnPath)> {
     let mut control = nix::cmsg_space!(libc::in6_pktinfo);
     let receive = || {
         let buffers = &mut [IoSliceMut::new(buffer)];
@@ -49,7 +49,7 @@ fn to_socket_address(address: SockaddrStorage) -> Option<SocketAddr> {
 }
 
 /// Drops the response if the socket's buffer is full. The client then retries.
-pub(super) fn send_response(socket: &UdpSocket, response: &[u8], mut path: ReturnPath) {
+pub(in crate::dns) fn send_response(socket: &UdpSocket, response: &[u8], mut path: ReturnPath) {
     // The route back may use another interface.
     let source = match &mut path.packet_info {
         Some(ControlMessageOwned::Ipv4PacketInfo(info)) => {

@@ -1,4 +1,4 @@
-//! Admin calls that remove Raft nodes and release the endpoints held by mass-loss protection.
+//! Admin calls that describe this node, remove Raft nodes, and release the endpoints held by mass-loss protection.
 
 use mesh::model::NodeId;
 use proto::admin::v1 as pb;
@@ -16,6 +16,10 @@ impl AdminHandler {
         Ok(pb::PodWatchStatus {
             is_current: directory.is_some_and(|directory| directory.is_current()),
         })
+    }
+
+    pub(crate) async fn get_public_dns(&self, _: pb::PublicDnsRequest) -> ApiResult<pb::PublicDnsStatus> {
+        Ok(pb::PublicDnsStatus::clone(&self.context.public_dns.load()))
     }
 
     pub(crate) async fn remove_node(&self, request: pb::RemoveNodeRequest) -> ApiResult<pb::Committed> {

@@ -58,6 +58,8 @@ const OIDC_LEVEL: u32 = 12;
 pub(crate) const REMOVALS_LEVEL: u32 = 13;
 /// The stages of a restore, and replaced incarnations.
 const HISTORY_LEVEL: u32 = 13;
+/// The account of a Gateway may serve its service for public DNS.
+pub(super) const PUBLIC_DNS_LEVEL: u32 = 13;
 /// Leases that are held because their node gets no heartbeats.
 pub(crate) const HELD_LEASE_LEVEL: u32 = 13;
 

@@ -12,8 +12,8 @@ use mesh::{
 use serde_json::Value;
 
 use super::{
-    ACCOUNTS_LEVEL, AccountGrant, CatalogState, DirectSetKey, DrillRunRecord, ObjectHistory, WorkloadAccount,
-    WorkloadLease, WorkloadLeaseRecord, drill_run::RUNNING_DRILLS_MAX,
+    ACCOUNTS_LEVEL, AccountGrant, CatalogState, DirectSetKey, DrillRunRecord, ObjectHistory, PUBLIC_DNS_LEVEL,
+    WorkloadAccount, WorkloadLease, WorkloadLeaseRecord, drill_run::RUNNING_DRILLS_MAX,
 };
 
 /// The object kind that selects the workloads serving a service.
@@ -64,8 +64,15 @@ impl CatalogState {
     pub fn ungranted_services<'a>(&self, lease: &'a WorkloadLease, grant: &'a AccountGrant) -> Vec<&'a ServiceName> {
         let account = WorkloadAccount::from_lease(lease);
         let missing = grant.uncovered_services(lease);
+        // The account `public-isthmus` of a Gateway may serve `public-isthmus-dns`.
+        let is_for_public_dns = |service: &ServiceName| {
+            let name = account.name.as_str();
+            self.level() >= PUBLIC_DNS_LEVEL
+                && name.ends_with("-isthmus")
+                && service.name().strip_suffix("-dns") == Some(name)
+        };
         missing
-            .filter(|service| !self.is_account_selected(service, &account))
+            .filter(|service| !self.is_account_selected(service, &account) && !is_for_public_dns(service))
             .collect()
     }
 

@@ -1,0 +1,1 @@
+"""The public zone, with real resolvers and name servers."""
