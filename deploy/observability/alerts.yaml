@@ -131,13 +131,21 @@ groups:
           summary: 'requests to {{ $labels.service }} fail: {{ $labels.cause }} in {{ $labels.region }}'
           runbook_url: docs/runbooks/service-failing.md
       - alert: IsthmusServiceDegraded
-        expr: 'max by (mesh_region, service, region, cause) (isthmus_service_problem{cause!="evacuated"}) == 1 unless max by (mesh_region, service, region, cause) (isthmus_service_failing) == 1'
+        expr: 'max by (mesh_region, service, region, cause) (isthmus_service_problem{cause!~"evacuated|multiple-active"}) == 1 unless max by (mesh_region, service, region, cause) (isthmus_service_failing) == 1'
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: '{{ $labels.service }} is degraded: {{ $labels.cause }} in {{ $labels.region }}'
           runbook_url: docs/runbooks/service-degraded.md
+      - alert: IsthmusMultipleActive
+        expr: 'max by (mesh_region, service) (isthmus_service_problem{cause="multiple-active"}) == 1'
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'several endpoints of the single-active service {{ $labels.service }} pass their checks'
+          runbook_url: docs/runbooks/multiple-active.md
       - alert: IsthmusRegionOut
         expr: 'sum by (mesh_region, region) (rate(isthmus_outbound_requests_total{code="failed"}[1m])) / sum by (mesh_region, region) (rate(isthmus_outbound_requests_total[1m])) > 0.5'
         for: 15s

@@ -75,6 +75,22 @@ tests:
               summary: 'pay.shop is degraded: hanging in eu'
               runbook_url: docs/runbooks/service-degraded.md
 
+  # Two writers have their own alert.
+  - interval: 10s
+    input_series:
+      - series: 'isthmus_service_problem{mesh_region="eu", service="db.shop", region="us", cause="multiple-active"}'
+        values: '1x12'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: IsthmusServiceDegraded
+      - eval_time: 2m
+        alertname: IsthmusMultipleActive
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu, service: db.shop}
+            exp_annotations:
+              summary: 'several endpoints of the single-active service db.shop pass their checks'
+              runbook_url: docs/runbooks/multiple-active.md
+
   # Attempts from eu to us fail, those to eu itself do not.
   - interval: 10s
     input_series:

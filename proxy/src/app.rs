@@ -116,6 +116,8 @@ async fn start_components(
         ..config.inbound.clone()
     };
     let inbound = InboundProxy::new(inbound_config, served, deps).map_err(Error::for_listener("inbound"))?;
+    let unchecked = config.single_active_services().into_iter();
+    inbound.set_blocked_services(unchecked.map(|name| (name, inbound::ServiceBlock::Inactive)).collect());
     let is_captured_pod = workload.pod.is_some() && config.outbound.capture;
     let pod_dialer = workload.address.filter(|_| is_captured_pod).map(|own_address| {
         let source = RegistryPodSource::new(runtime.nodes.clone(), runtime.identity.clone(), config.cluster.clone());
@@ -159,7 +161,7 @@ async fn start_components(
     register::apply_own_address(&mut registration, own_address);
     let attachment = Arc::new(runtime.register(attach, registration));
     let (services, checked) = watch::channel(config.services.clone());
-    let healthy = probe::spawn_health_checks(checked, &tasks, &metrics);
+    let (healthy, health) = probe::spawn_health_checks(checked, config.single_active_services(), &tasks, &metrics);
     let (draining, drains) = watch::channel(false);
 
     let dns = match config.dns_listen {
@@ -191,6 +193,7 @@ async fn start_components(
         inbound: inbound.clone(),
         outbound: outbound.clone(),
         telemetry: Arc::clone(&telemetry),
+        views: views.clone(),
     };
     let settings = LiveConfig::new(config, own_address, targets);
     if let Some(monitor) = address_monitor {
@@ -208,8 +211,9 @@ async fn start_components(
     // Before the first state report, which must count the restored checks.
     let consul = consul.map(|consul| consul.serve(&settings, &addresses));
     let reported = Arc::clone(&settings);
-    let report = move |state| reported.set_local_state(state);
-    register::spawn_state_reporter(report, healthy.clone(), drains, shutdown.clone(), &tasks);
+    let report = move |state, results| reported.set_local_state(state, results);
+    register::spawn_state_reporter(report, health, drains, shutdown.clone(), &tasks);
+    tasks.spawn_until_shutdown("roles", ExitPolicy::StopProcess, Arc::clone(&settings).follow_roles());
     let followed = Arc::clone(&settings);
     let registration = async move { followed.watch_registration().await };
     tasks.spawn_until_shutdown("endpoint-ids", ExitPolicy::StopProcess, registration);

@@ -18,7 +18,7 @@ use std::{
 
 use mesh::{
     admin, dns,
-    model::{ClusterId, Locality, RegionId, Zone},
+    model::{ClusterId, Locality, RegionId, SINGLE_ACTIVE_LABEL, ServiceName, Zone},
     ops::{ConfigErrors, ConfigSection},
     runtime::WorkerConfig,
 };
@@ -160,6 +160,12 @@ impl Config {
         let mut outbound = outbound::OutboundConfig::read(&outbound_section, &file.sections("upstream"));
         outbound_section.finish_section();
         let consul = ConsulConfig::read(file, outbound.capture);
+        if let Some(workload) = &workload
+            && let Some(names) = workload.labels.get(SINGLE_ACTIVE_LABEL)
+        {
+            let may_gain_services = workload.pod.is_some() || !workload.ready.is_empty() || consul.is_some();
+            services::check_single_active(file, names, &services, may_gain_services);
+        }
         outbound.consul_names = consul.is_some();
         if capture_required && !outbound.capture && !inbound.capture {
             file.add_error(
@@ -229,6 +235,14 @@ impl Config {
                 .all(|it| it.name != service.name && !service.bypasses(it))
         };
         self.declared_services().chain(registered.filter(is_allowed))
+    }
+
+    /// The services that the workload's labels declare single-active. A pod that is a standby may not serve them.
+    pub(crate) fn single_active_services(&self) -> Vec<ServiceName> {
+        let labels = self.live_pod.labels.as_ref().unwrap_or(&self.workload.labels);
+        let names = labels.get(SINGLE_ACTIVE_LABEL).into_iter().flat_map(|it| it.split('.'));
+        let parse = |name| ServiceName::new(name, self.workload.namespace.clone()).ok();
+        names.filter_map(parse).collect()
     }
 
     /// Formats the configuration for `/config`, with the join token redacted.

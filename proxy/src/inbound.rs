@@ -15,6 +15,7 @@ mod fault;
 mod listen;
 mod plain;
 mod pod_port;
+mod service_gate;
 mod settings;
 mod tunnel;
 mod validate;
@@ -61,6 +62,7 @@ use crate::{
 pub use client_address::client_address_rules;
 pub(crate) use delivery_error::DeliveryError;
 pub(crate) use pod_port::SIDECAR_ADMIN_PORTS;
+pub(crate) use service_gate::{BlockedServices, ServiceBlock};
 pub use settings::{ApplicationDialer, InboundConfig, InboundService, ServedPort};
 pub(crate) use tunnel::{BuiltinService, TunnelClient};
 
@@ -122,6 +124,7 @@ pub(crate) struct InboundState {
     faults: FaultInjector,
     client_addresses: ClientAddressDialer,
     open_ports: pod_port::OpenPodPorts,
+    service_gate: service_gate::ServiceGate,
     builtin: OnceLock<Box<dyn BuiltinService>>,
     pub(crate) served: ArcSwap<Vec<InboundService>>,
     /// Notifies open connections that the workload's services have changed.
@@ -232,6 +235,7 @@ impl InboundProxy {
         let shared = Arc::new(InboundState {
             client_addresses: ClientAddressDialer::new(settings.pod_address),
             open_ports: pod_port::OpenPodPorts::new(),
+            service_gate: service_gate::ServiceGate::default(),
             builtin: OnceLock::new(),
             callers: KeyedLimiter::new(settings.connections_per_caller),
             capacity: LoadShedder::new(settings.capacity_rps),
@@ -305,6 +309,11 @@ impl InboundProxy {
     pub fn set_services(&self, served: Vec<InboundService>) {
         self.shared.served.store(Arc::new(served));
         self.shared.served_changed.send_replace(());
+    }
+
+    /// Replaces the services that get no connections.
+    pub(crate) fn set_blocked_services(&self, blocked: BlockedServices) {
+        self.shared.service_gate.set(blocked);
     }
 
     /// Serves one of the workload's TCP services in the proxy itself. Only the first call has an effect.

@@ -215,6 +215,24 @@ impl OutboundProxy {
         inbound.set_builtin_service(Box::new(service));
     }
 
+    /// Keeps a service's endpoints in the view although the application does not call it.
+    pub(crate) async fn load_endpoints(&self, service: &ServiceName) {
+        // They remain requested after a timeout.
+        let _ = self.shared.demand.ensure_loaded(service).await;
+    }
+
+    /// Whether the active endpoint of a single-active service accepts a connection. Needs a timeout.
+    pub(crate) async fn probe_active_endpoint(&self, service: &ServiceName, port: u16) -> bool {
+        let Ok(slot) = self.workers[0].local.find_route(&format!("{service}:{port}")).await else {
+            return false;
+        };
+        let route = slot.load();
+        let Some(endpoint) = route.balancer.all_endpoints().next() else {
+            return false;
+        };
+        routing::tunnel::probe_tunnel(&self.shared, &route, endpoint).await
+    }
+
     /// Replaces the configuration. Only values that are read per request take effect.
     pub(crate) fn set_config(&self, settings: OutboundConfig) {
         self.shared.settings.store(Arc::new(settings));

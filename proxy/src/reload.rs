@@ -1,9 +1,11 @@
 //! Live configuration reload. Applies the values that can change at run time to the running components; the rest need a
 //! restart. If the registry rejects the new services, the previous configuration is restored.
 
+mod claim;
 pub(crate) mod pod_state;
 mod registered;
 pub(crate) mod service_selector;
+mod single_active;
 mod state;
 
 use std::{future::pending, net::IpAddr, sync::Arc};
@@ -11,7 +13,7 @@ use std::{future::pending, net::IpAddr, sync::Arc};
 use mesh::{
     model::{LABELS_MAX, Labels, ServiceName},
     net::own_address::{AddressMonitor, CAPTURE_LOST_LABEL, OwnAddress},
-    subscribe::{LeaseAttachment, LeaseHolder},
+    subscribe::{LeaseAttachment, LeaseHolder, ViewReader},
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -25,6 +27,7 @@ use self::{
 use crate::{
     agent::{
         capture::CaptureDirection,
+        probe::CheckResults,
         register::{self, LocalState},
     },
     config::{Config, LocalService, live_pod::LivePod},
@@ -91,6 +94,7 @@ pub(crate) struct ReloadTargets {
     pub(crate) inbound: InboundProxy,
     pub(crate) outbound: OutboundProxy,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
+    pub(crate) views: ViewReader,
 }
 
 impl LiveConfig {
@@ -137,8 +141,10 @@ impl LiveConfig {
     }
 
     /// Reports the endpoint state that follows from a new local state.
-    pub(crate) fn set_local_state(&self, local: LocalState) {
-        self.change_health(&mut self.state.lock(), |state| state.local = local);
+    pub(crate) fn set_local_state(&self, local: LocalState, results: CheckResults) {
+        self.change_health(&mut self.state.lock(), |state| {
+            (state.local, state.results) = (local, results)
+        });
     }
 
     /// Tells the registry, for `isthmus doctor`.
@@ -151,9 +157,7 @@ impl LiveConfig {
 
     /// The registered address.
     pub(crate) fn address(&self) -> IpAddr {
-        let state = self.state.lock();
-        let address = state.address.map(|own| own.ip).or(state.current.workload.address);
-        address.unwrap_or(state.current.inbound.listen.ip())
+        self.state.lock().registered_address()
     }
 
     /// Registers each change of the machine's address. Never returns.
@@ -170,7 +174,8 @@ impl LiveConfig {
     fn change_health(&self, state: &mut ReloadState, change: impl FnOnce(&mut ReloadState)) {
         let before = state.service_state_labels();
         change(state);
-        match before.is_empty() && state.service_state_labels().is_empty() {
+        let has_new_term = self.review_roles(state);
+        match !has_new_term && before.is_empty() && state.service_state_labels().is_empty() {
             true => self.targets.attachment.set_state(state.endpoint_state()),
             false => self.register(state),
         }
@@ -186,9 +191,8 @@ impl LiveConfig {
                 .lost_capture
                 .contains(&true)
                 .then(|| (CAPTURE_LOST_LABEL.to_owned(), "true".to_owned()));
-            workload
-                .labels
-                .extend(state.service_state_labels().into_iter().chain(lost).take(room));
+            let added = state.term_labels().into_iter().chain(state.service_state_labels());
+            workload.labels.extend(added.chain(lost).take(room));
         }
         self.targets
             .attachment
@@ -202,6 +206,7 @@ impl LiveConfig {
         let Some(status) = change(&mut state) else {
             return;
         };
+        self.review_roles(&mut state);
         let (now, targets) = (&state.current, &self.targets);
         targets.inbound.set_capacity(now.workload.capacity_rps);
         targets.outbound.set_config(now.outbound.clone());

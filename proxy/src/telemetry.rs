@@ -219,6 +219,7 @@ impl ProxyTelemetry {
         for (callee, waiting) in self.waiting.take_report(&self.edges.all()) {
             counts.entry((callee, None)).or_default().waiting = waiting;
         }
+        self.edges.add_tcp_loads(&mut counts, self.waiting.table.now());
         counts.iter().map(message).collect()
     }
 

@@ -10,7 +10,7 @@ mod tests;
 use proto::admin::v1 as pb;
 
 pub use assess::assess_service;
-pub use evidence::{QUIET_REQUESTS_MAX, RegionEvidence, ServiceEvidence};
+pub use evidence::{QUIET_REQUESTS_MAX, RegionEvidence, ServiceEvidence, SingleActiveEvidence};
 pub use findings::{has_failing_share, is_failing, is_hanging};
 
 /// The values of `ServiceHealth.state`.
@@ -36,6 +36,7 @@ pub mod event {
 /// What is wrong with a service in one region, most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemCause {
+    MultipleActive,
     NoEndpoints,
     Unreachable,
     Hanging,
@@ -52,6 +53,7 @@ impl ProblemCause {
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
+            Self::MultipleActive => "multiple-active",
             Self::NoEndpoints => "no-endpoints",
             Self::Unreachable => "unreachable",
             Self::Hanging => "hanging",

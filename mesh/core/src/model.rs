@@ -12,6 +12,7 @@ mod pods;
 mod policy;
 mod revision;
 mod service;
+mod single_active;
 mod tenant;
 mod topology;
 mod transport;
@@ -22,6 +23,8 @@ pub use crate::names::{
     StringInterner, TenantId, WorkloadId, Zone, infer_pod_owner,
 };
 pub use change::{CatalogResource, CatalogUpdate, ResourceKey};
+#[doc(hidden)]
+pub use endpoint::service_state_label;
 pub use endpoint::{Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, READINESS_LABEL};
 pub use export::{Export, ExportAudience, ImportPolicy};
 pub use foreign_domain::ForeignTrustDomain;
@@ -35,6 +38,8 @@ pub(crate) use service::{LEGACY_PORTS_MAX, PORTS_MAX};
 pub use service::{
     Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, compute_virtual_ips, is_virtual_address, is_virtual_pod,
 };
+#[doc(hidden)]
+pub use single_active::{SINGLE_ACTIVE_LABEL, active_term_label};
 pub use tenant::{Tenant, TenantQuota};
 pub use topology::{HintExceptions, KUBERNETES_ZONE_LABEL, NODE_ZONE_LABEL, TopologyHints};
 pub use transport::{DirectSource, DirectTarget, DirectTls, EndpointTransport, check_direct_address};

@@ -22,7 +22,7 @@ use crate::{
     spiffe::{SpiffeId, TrustDomain},
 };
 
-pub use outcomes::{FailureClass, WaitingRequests, count_failed, count_total, success_percent};
+pub use outcomes::{FailureClass, TcpLoad, WaitingRequests, count_failed, count_total, success_percent};
 pub use overdue::{ABANDONED_MIN, LatencyHistory, ResponseStartHistory};
 pub use result::{AttemptOutcome, Reason, RequestResult};
 pub use times::{BUCKET_COUNT, LatencyHistogram, bucket_index};

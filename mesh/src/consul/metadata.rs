@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::model::service_state_label;
 use crate::model::{Labels, ServiceName};
 
 /// Followed by `<service>.<part>`.
@@ -33,13 +34,6 @@ pub struct InstanceMetadata {
 
 fn format_label_key(service: &ServiceName, part: usize) -> String {
     format!("{LABEL_PREFIX}{}.{part}", service.name())
-}
-
-/// The label with which a service gets requests although its workload is not ready. Its value is `passing` or `warning`.
-/// It has the prefix of the metadata, so that it stays with its service in every release.
-#[must_use]
-pub fn service_state_label(service: &ServiceName) -> String {
-    format!("{LABEL_PREFIX}{}.state", service.name())
 }
 
 impl InstanceMetadata {

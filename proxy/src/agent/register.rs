@@ -17,6 +17,7 @@ use mesh::{
 use proto::registry::v1 as pb;
 use tokio::sync::watch;
 
+use super::probe::{CheckResults, WorkloadHealth};
 use crate::{
     config::{Config, LocalService, live_pod::PodReadiness},
     inbound::{InboundService, ServedPort},
@@ -167,8 +168,8 @@ pub(crate) fn derive_endpoint_state(local: LocalState, pod: Option<PodReadiness>
 
 /// Calls `report` with every change of the local state until shutdown. `stopping` is the request to shut down.
 pub(crate) fn spawn_state_reporter(
-    report: impl Fn(LocalState) + Send + 'static,
-    mut healthy: watch::Receiver<bool>,
+    report: impl Fn(LocalState, CheckResults) + Send + 'static,
+    mut healthy: watch::Receiver<WorkloadHealth>,
     mut draining: watch::Receiver<bool>,
     stopping: Shutdown,
     tasks: &TaskSupervisor,
@@ -177,12 +178,14 @@ pub(crate) fn spawn_state_reporter(
     tasks.spawn("report", ExitPolicy::StopProcess, async move {
         loop {
             let is_stopping = stopping.is_triggered();
-            report(LocalState {
-                is_healthy: *healthy.borrow_and_update(),
+            let health = healthy.borrow_and_update().clone();
+            let local = LocalState {
+                is_healthy: health.is_healthy,
                 is_draining: *draining.borrow_and_update(),
                 is_stopping,
                 is_lingering: is_stopping && HANDOVER.is_enabled(),
-            });
+            };
+            report(local, health.services);
             tokio::select! {
                 () = stop.triggered() => return,
                 () = stopping.triggered(), if !is_stopping => {}

@@ -27,7 +27,7 @@ pub enum HealthCheckKind {
         /// The gRPC service name; empty checks the whole server.
         service: String,
     },
-    /// All of these checks must pass, each against its own address. Used for pod readiness probes.
+    /// All of these checks must pass, each against its own address. Used for pod readiness probes, and for `port`.
     All(Vec<(HealthCheckKind, SocketAddr)>),
     /// The command exits with status 0.
     Exec {
@@ -100,7 +100,7 @@ impl HealthCheckConfig {
     }
 
     /// Reads a `[service.health]` table and reports unknown keys.
-    pub(crate) fn read(section: &ConfigSection) -> Self {
+    pub(crate) fn read(section: &ConfigSection, app: Option<SocketAddr>) -> Self {
         let kind = section.get_or("kind", "tcp".to_owned());
         let path: Option<String> = read_kind_specific_key(section, "path", "http", &kind);
         let service = read_kind_specific_key(section, "service", "grpc", &kind).unwrap_or_default();
@@ -129,7 +129,17 @@ impl HealthCheckConfig {
                 HealthCheckKind::None
             }
         };
-        let default = Self::with_defaults(check);
+        let port: Option<u16> = section.optional("port");
+        if port == Some(0) || port.is_some() && matches!(check, HealthCheckKind::None | HealthCheckKind::Exec { .. }) {
+            section.add_error(
+                "port",
+                "must be 1 to 65535, and works only with the kinds tcp, http and grpc",
+            );
+        }
+        let default = Self::with_defaults(match app.zip(port) {
+            Some((app, port)) => HealthCheckKind::All(vec![(check, SocketAddr::new(app.ip(), port))]),
+            None => check,
+        });
         let if_zero = "must be more than 0";
         let health = Self {
             interval: section.get_nonzero("interval", default.interval, if_zero),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use mesh::{
     identity::SpiffeId,
-    model::{Namespace, Protocol, ServiceName},
+    model::{Namespace, Protocol, SINGLE_ACTIVE_LABEL, ServiceName},
     ops::ConfigSection,
 };
 
@@ -82,7 +82,7 @@ pub(super) fn read_local_services(sections: &[ConfigSection], namespace: Option<
         let headless = section.get_or("headless", false);
         let publishes_not_ready = section.get_or("publish_not_ready", false);
         let allow = read_allow_list(section);
-        let health = HealthCheckConfig::read(&section.section("health"));
+        let health = HealthCheckConfig::read(&section.section("health"), app);
         if port == Some(0) {
             section.add_error("port", "must be 1 to 65535");
         }
@@ -131,6 +131,33 @@ pub(super) fn read_local_services(sections: &[ConfigSection], namespace: Option<
         section.finish_section();
     }
     services
+}
+
+/// Checks that each name in the single-active label is a service whose check can tell an active endpoint from a standby.
+/// `may_gain_services` is whether the workload can get services that the file does not have.
+pub(super) fn check_single_active(
+    file: &ConfigSection,
+    names: &str,
+    services: &[LocalService],
+    may_gain_services: bool,
+) {
+    for name in names.split('.') {
+        let ports = || services.iter().filter(|it| it.name.name() == name);
+        let is_blind = |it: &LocalService| matches!(it.health.question, HealthCheckKind::None | HealthCheckKind::Tcp);
+        let problem = match ports().next() {
+            None if may_gain_services => continue,
+            None => "which is not the name of a [[service]]; write names without the namespace, joined by dots",
+            Some(first) if first.publishes_not_ready => "which sets publish_not_ready; remove one of the two",
+            Some(_) if ports().all(is_blind) => {
+                "whose health check passes on a standby too; give it one of kind http, grpc or exec that tests the role"
+            }
+            Some(_) => continue,
+        };
+        file.add_error(
+            "workload.labels",
+            format!("{SINGLE_ACTIVE_LABEL} names {name:?}, {problem}"),
+        );
+    }
 }
 
 fn read_allow_list(section: &ConfigSection) -> Option<BTreeSet<SpiffeId>> {

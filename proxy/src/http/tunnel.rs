@@ -186,7 +186,10 @@ impl TunnelStream {
     /// Runs the check if it is due, and schedules a wakeup for the next one.
     fn run_due_check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if self.status.as_ref().is_some_and(|status| status.register_task(cx)) {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "closed by a drill"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "closed by a drill or a switchover",
+            ));
         }
         while let Some(timer) = &mut self.next_check
             && timer.as_mut().poll(cx).is_ready()

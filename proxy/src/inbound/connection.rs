@@ -36,6 +36,8 @@ pub(super) enum InboundConnectionError {
     Caller(#[from] mesh::identity::CertVerifyError),
     #[error("application: {0}")]
     Application(mesh::net::dial::DialError),
+    #[error("the service fails its health check here, or this is not its active endpoint")]
+    Blocked,
     #[error("error injected by a drill")]
     Injected,
     #[error("the application is at its concurrency limit (inbound.adaptive_concurrency)")]

@@ -189,7 +189,12 @@ async fn serve_admitted_connection(
         if admitted.port.protocol.is_http() {
             let replaced = wait_until_reconfigured(Arc::clone(shared), declared, admitted.port.clone());
             let caller = InboundHandler::new(local, &service, &admitted.port, origin, edge);
-            return Box::pin(serve_mesh_http(caller, stream, admitted.windows, replaced)).await;
+            let inactive = std::pin::pin!(shared.service_gate.wait_until_inactive(Some(&service)));
+            return tokio::select! {
+                biased; // no request reaches an endpoint that is not active
+                () = RarelyReady::new(inactive) => Err(InboundConnectionError::Blocked),
+                served = Box::pin(serve_mesh_http(caller, stream, admitted.windows, replaced)) => served,
+            };
         }
         let (load, service) = (shared.telemetry.inbound_load(&service), Some(&service));
         let request = TunnelRequest {

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::http::{
     http2::ReadAheadSocket,
+    rarely_ready::RarelyReady,
     relay::{TcpTrafficCounters, begin_relay, relay_streams},
     tunnel::{ALPN_TUNNEL, FirstResponse, FirstResponseWatch, TunnelEnd, TunnelStatus, TunnelStream},
 };
@@ -76,10 +77,16 @@ pub(super) async fn serve_tunnel(
     let (settings, TunnelRequest { caller, origin, .. }) = (&shared.settings, request);
     let is_limited = request.fallback.is_some() && settings.adaptive_concurrency && !shared.capacity.is_declared();
     let gate = is_limited.then(|| Arc::clone(shared.gates.lock().entry(origin.to).or_default()));
-    let connected = connect_application(shared, request, gate.as_deref()).await;
+    // A client that calls a pod by its address offers no ALPN, and reaches it whatever the state of its services.
+    let is_by_name = settings.pod_address.is_none() || stream.get_ref().1.alpn_protocol() == Some(ALPN_TUNNEL[0]);
+    let called = request.service.filter(|_| is_by_name);
+    let is_blocked = || called.is_some_and(|service| shared.service_gate.is_blocked(service));
+    let connected = connect_application(shared, request, gate.as_deref(), is_blocked).await;
     if !matches!(
         connected,
-        Err(InboundConnectionError::Application(_) | InboundConnectionError::Returned { .. })
+        Err(InboundConnectionError::Application(_)
+            | InboundConnectionError::Blocked
+            | InboundConnectionError::Returned { .. })
     ) {
         load.count_request();
     }
@@ -113,9 +120,12 @@ pub(super) async fn serve_tunnel(
             }
         }
     };
+    let inactive = std::pin::pin!(shared.service_gate.wait_until_inactive(called));
     tokio::select! {
-        ended = relayed => debug!(?ended, "tunnel ended"),
+        biased; // no bytes are relayed to an endpoint that is not active
+        () = RarelyReady::new(inactive) => info!(%caller, "connection closed: this endpoint is no longer active"),
         because = shared.authorizer.wait_until_revoked(origin, None) => info!(%caller, %because, "connection closed"),
+        ended = relayed => debug!(?ended, "tunnel ended"),
     }
     Ok(())
 }
@@ -148,6 +158,7 @@ async fn connect_application<'a>(
     shared: &'a InboundState,
     request: TunnelRequest<'_>,
     gate: Option<&'a ConcurrencyGate>,
+    is_blocked: impl Fn() -> bool,
 ) -> Result<TunnelBackend<'a>, InboundConnectionError> {
     let TunnelRequest {
         caller,
@@ -174,6 +185,9 @@ async fn connect_application<'a>(
         }
         None => None,
     };
+    if is_blocked() {
+        return Err(InboundConnectionError::Blocked);
+    }
     let application = shared.connect_application(origin).await;
     application
         .map(|application| TunnelBackend::Application(application, permit))
@@ -186,7 +200,9 @@ pub(super) async fn refuse_tunnel(stream: &mut TlsStream<ReadAheadSocket>, error
         return;
     }
     let status = match error {
-        InboundConnectionError::Application(_) | InboundConnectionError::Injected => TunnelStatus::ApplicationDown,
+        InboundConnectionError::Application(_) | InboundConnectionError::Blocked | InboundConnectionError::Injected => {
+            TunnelStatus::ApplicationDown
+        }
         InboundConnectionError::Denied(AdmissionError::TooManyConnections(_)) => TunnelStatus::Busy,
         InboundConnectionError::Returned { is_redirected: false } => TunnelStatus::OverCapacity,
         InboundConnectionError::Returned { is_redirected: true } => TunnelStatus::Redirected,

@@ -1,6 +1,6 @@
 //! The outbound background task. Rebuilds routes on view, label and health changes, probes ejected endpoints and gateways,
 //! closes idle connections, keeps failover connections warm, reports which services are in use, and closes connections
-//! that a drill drains.
+//! that a drill drains or whose endpoint is no longer active.
 
 pub(super) mod standby;
 
@@ -60,6 +60,11 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
     steering_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let is_time_dependent = shared.routes.refresh(std::mem::take(&mut needs_rebuild));
+        for route in shared.routes.all_route_handles().iter().map(|slot| slot.load()) {
+            if let Some(active) = &route.active {
+                active.close_other_connections(&route.built_from.1, &shared.pool.connections);
+            }
+        }
         let is_draining = drainer.update(&shared);
         // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
         let report = build_health_report(&shared, &standby);

@@ -1,6 +1,7 @@
 //! Route tables, and the forwarding of a request or tunnel to a mesh service that is already resolved. Independent of how the
 //! request was accepted.
 
+mod active_endpoint;
 pub(crate) mod builder;
 pub(crate) mod context;
 pub(crate) mod drill_drain;

@@ -1,16 +1,21 @@
 //! Tracks the current configuration and the last one that the registry accepted. Deterministic, no I/O.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use mesh::{
     consul::service_state_label,
-    model::{EndpointState, ServiceName},
+    model::{EndpointState, ServiceName, active_term_label},
     net::own_address::OwnAddress,
 };
 
+use super::claim::ActiveClaim;
 use crate::{
-    agent::register::{self, LocalState},
+    agent::{
+        probe::{CheckResult, CheckResults},
+        register::{self, LocalState},
+    },
     config::{Config, LocalService},
+    inbound::{BlockedServices, ServiceBlock},
 };
 
 /// The registry's response to the latest configuration.
@@ -31,7 +36,10 @@ pub(super) struct ReloadState {
     /// The last configuration that the registry accepted, used for rollback.
     accepted: Option<Arc<Config>>,
     pub(super) local: LocalState,
+    pub(super) results: CheckResults,
     pub(super) checked: CheckedStates,
+    /// By single-active service.
+    pub(super) claims: BTreeMap<ServiceName, ActiveClaim>,
     /// `None` in a pod, whose address never changes.
     pub(super) address: Option<OwnAddress>,
     /// By `CaptureDirection`.
@@ -44,7 +52,9 @@ impl ReloadState {
             current: Arc::new(config),
             accepted: None,
             local: LocalState::default(),
+            results: CheckResults::new(),
             checked: CheckedStates::new(),
+            claims: BTreeMap::new(),
             address: None,
             lost_capture: [false; 2],
         }
@@ -52,6 +62,37 @@ impl ReloadState {
 
     pub(super) fn is_address_lost(&self) -> bool {
         self.address.is_some_and(|address| address.is_lost)
+    }
+
+    pub(super) fn registered_address(&self) -> IpAddr {
+        let address = self.address.map(|own| own.ip).or(self.current.workload.address);
+        address.unwrap_or(self.current.inbound.listen.ip())
+    }
+
+    /// A service that the workload does not register fails, as when its pod has lost a role label.
+    pub(super) fn check_result(&self, name: &ServiceName) -> CheckResult {
+        let is_withdrawn = self.checked.get(name).is_some_and(|it| *it > EndpointState::Serving);
+        match is_withdrawn || self.current.all_services().all(|it| it.name != *name) {
+            true => CheckResult::Failing,
+            false => self.results.get(name).copied().unwrap_or_default(),
+        }
+    }
+
+    /// The services that fail the proxy's own checks. As with kube-proxy, a pod's readiness refuses no connection.
+    pub(super) fn failing_services(&self) -> BlockedServices {
+        let is_failing = |it: &&LocalService| {
+            let result = self.results.get(&it.name).copied().unwrap_or_default();
+            result < CheckResult::Unknown && !it.publishes_not_ready && it.health.reported.is_none()
+        };
+        let failing = self.current.all_services().filter(is_failing);
+        failing.map(|it| (it.name.clone(), ServiceBlock::Failing)).collect()
+    }
+
+    pub(super) fn term_labels(&self) -> Vec<(String, String)> {
+        let claimed = self.claims.iter().filter(|(_, claim)| claim.term > 0);
+        claimed
+            .map(|(name, claim)| (active_term_label(name), claim.term.to_string()))
+            .collect()
     }
 
     /// The worst state of all services.
@@ -67,7 +108,9 @@ impl ReloadState {
     pub(super) fn service_state_labels(&self) -> BTreeMap<String, String> {
         let label = |service: &LocalService| {
             let local = LocalState {
-                is_healthy: self.local.is_healthy || service.publishes_not_ready,
+                is_healthy: self.local.is_healthy
+                    || service.publishes_not_ready
+                    || self.results.get(&service.name) == Some(&CheckResult::Passing),
                 ..self.local
             };
             let status = match (

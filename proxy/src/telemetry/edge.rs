@@ -223,6 +223,7 @@ pub(super) struct TrafficMetricsTable {
     overflowed: Counter,
     /// The number of edges created so far.
     created: AtomicU32,
+    tcp_reported_at: Mutex<Duration>,
 }
 
 impl TrafficMetricsTable {
@@ -236,6 +237,7 @@ impl TrafficMetricsTable {
             edges_max: EDGES_MIN.max(services_max / 2),
             overflow: Arc::new(EdgeMetrics::new(0, labels, None)),
             created: AtomicU32::new(0),
+            tcp_reported_at: Mutex::default(),
             overflowed: metrics.counter("isthmus_telemetry_overflow_total", help, &[]),
         }
     }
@@ -300,6 +302,25 @@ impl TrafficMetricsTable {
             usual.record_report(counts);
         }
         taken
+    }
+
+    /// Adds the load of each outbound edge that has TCP connections, or had some at the last call.
+    pub(super) fn add_tcp_loads(&self, counts: &mut BTreeMap<TrafficReportKey, RequestStats>, now: Duration) {
+        let span = now.saturating_sub(std::mem::replace(&mut *self.tcp_reported_at.lock(), now));
+        for edge in self.all() {
+            let Some(report) = edge.report.as_ref().filter(|it| it.key.1.is_none()) else {
+                continue;
+            };
+            if let Some(tcp) = report.take_tcp_load(&edge.flow, span)
+                && (counts.len() < REPORT_EDGES_MAX || counts.contains_key(&report.key))
+            {
+                let load = mesh::traffic::WaitingRequests {
+                    tcp,
+                    ..Default::default()
+                };
+                counts.entry(report.key.clone()).or_default().waiting.merge(&load);
+            }
+        }
     }
 
     /// Appends all edges in the Prometheus text format, grouped by metric as it requires.

@@ -4,14 +4,16 @@
 use std::{
     sync::{
         OnceLock,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use mesh::traffic::{
-    BUCKET_COUNT, LatencyHistogram, REASONS_MAX, RequestStats, TrafficCallee, TrafficCaller, bucket_index,
+    BUCKET_COUNT, LatencyHistogram, REASONS_MAX, RequestStats, TcpLoad, TrafficCallee, TrafficCaller, bucket_index,
 };
+
+use crate::http::relay::TcpTrafficCounters;
 
 /// The failure reasons, each counted separately for every client-destination pair.
 const FAILURE_REASONS: [&str; 26] = [
@@ -59,6 +61,9 @@ pub(super) struct TrafficReportCounters {
     pub(super) client_errors: AtomicU32,
     /// The longest time to the headers of a successful response in milliseconds, plus 1; 0 if there was none.
     slowest_start: AtomicU32,
+    /// The total of TCP bytes at the last report, and whether that had a load.
+    tcp_bytes: AtomicU64,
+    had_tcp_load: AtomicBool,
 }
 
 impl TrafficReportCounters {
@@ -71,6 +76,8 @@ impl TrafficReportCounters {
             spilled: AtomicU32::new(0),
             client_errors: AtomicU32::new(0),
             slowest_start: AtomicU32::new(0),
+            tcp_bytes: AtomicU64::new(0),
+            had_tcp_load: AtomicBool::new(false),
         }
     }
 
@@ -96,6 +103,19 @@ impl TrafficReportCounters {
     pub(super) fn take_slowest_response_start(&self) -> Option<Duration> {
         let ms = self.slowest_start.swap(0, Ordering::Relaxed).checked_sub(1)?;
         Some(Duration::from_millis(ms.into()))
+    }
+
+    /// The load in the `span` since the last call. A load that has ended is returned once more, as zero.
+    pub(super) fn take_tcp_load(&self, flow: &TcpTrafficCounters, span: Duration) -> Option<TcpLoad> {
+        let counters = [&flow.closed, &flow.opened, &flow.received, &flow.sent];
+        let [closed, opened, received, sent] = counters.map(|it| it.load(Ordering::Relaxed));
+        let bytes = (received + sent).saturating_sub(self.tcp_bytes.swap(received + sent, Ordering::Relaxed));
+        let load = TcpLoad {
+            connections: u32::try_from(opened.saturating_sub(closed)).unwrap_or(u32::MAX),
+            bytes_per_second: u32::try_from(u128::from(bytes) * 1000 / span.as_millis().max(1)).unwrap_or(u32::MAX),
+        };
+        let has_load = load != TcpLoad::default();
+        (self.had_tcp_load.swap(has_load, Ordering::Relaxed) || has_load).then_some(load)
     }
 
     /// Takes and resets the counts. Returns `None` if all are zero.

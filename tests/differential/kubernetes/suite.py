@@ -24,6 +24,7 @@ from differential.kubernetes.scenarios import (
     routing,
     scale,
     sentinel,
+    single_writer,
 )
 from differential.mesh import SetupError
 
@@ -31,6 +32,7 @@ from differential.mesh import SetupError
 CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "redis-sentinel": sentinel.fail_over,
     "probes": membership.fail_probes,
+    "single-writer": single_writer.move_primary,
     "types": routing.call_service_types,
     "terminating": membership.terminate_pods,
     "traffic-policy": routing.keep_traffic_local,

@@ -143,8 +143,13 @@ pub(crate) fn format_state(state: EndpointState) -> String {
 }
 
 pub(crate) fn format_endpoint_state(endpoint: &Endpoint) -> String {
-    let name = format_state(endpoint.state());
+    let names = endpoint.labels.get(mesh::model::SINGLE_ACTIVE_LABEL);
+    let is_single_active = names.is_some_and(|names| names.split('.').any(|name| name == endpoint.service));
     let suffix = if endpoint.unverified { " (unverified)" } else { "" };
+    if is_single_active && endpoint.state() == proto::registry::v1::EndpointState::Unhealthy {
+        return format!("standby{suffix}");
+    }
+    let name = format_state(endpoint.state());
     format!("{name}{suffix}")
 }
 

@@ -171,6 +171,14 @@ fn conclude(prediction: &pb::Prediction) -> String {
             more => format!("; {} and {more} more are already without an endpoint", first.service),
         };
     }
+    let promoted = prediction
+        .services
+        .iter()
+        .filter(|it| it.problems.iter().any(|it| it.cause == "promote"));
+    let promoted = join_items(promoted.map(|it| &it.service), ", ");
+    if !promoted.is_empty() {
+        text += &format!("; a standby of {promoted} must be promoted");
+    }
     if !prediction.missing.is_empty() {
         text += "; the prediction is incomplete";
     }

@@ -73,6 +73,9 @@ pub(crate) struct TrafficRow {
     outcomes: RequestOutcomes,
     /// The responses with a 4xx status, which count as successes.
     client_errors: u32,
+    /// The TCP connections that are open now, and their bytes in both directions.
+    connections: u32,
+    bytes_per_second: u32,
     p50_ms: Option<f64>,
     p95_ms: Option<f64>,
     p99_ms: Option<f64>,
@@ -187,6 +190,8 @@ fn aggregate_traffic_row(edges: &[(TrafficEdge, TrafficStats)], by_edge: bool) -
         requests_per_second: sum.rate,
         retries: sum.counts.retries,
         client_errors: sum.counts.client_errors,
+        connections: sum.counts.waiting.tcp.connections,
+        bytes_per_second: sum.counts.waiting.tcp.bytes_per_second,
         success_percent: sum.counts.success_percent(),
         outcomes: sum.counts.outcomes(),
         p50_ms: percentile(0.5),
@@ -226,6 +231,22 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
             after_success,
             "4XX",
             top.rows.iter().map(|row| u64::from(row.client_errors)),
+        );
+    }
+    if top
+        .rows
+        .iter()
+        .any(|row| row.connections > 0 || row.bytes_per_second > 0)
+    {
+        table.insert_column(
+            after_success,
+            "BYTES/S",
+            top.rows.iter().map(|row| u64::from(row.bytes_per_second)),
+        );
+        table.insert_column(
+            after_success,
+            "CONNECTIONS",
+            top.rows.iter().map(|row| u64::from(row.connections)),
         );
     }
     for (_, heading, count) in FAILURE_COLUMNS.into_iter().rev() {

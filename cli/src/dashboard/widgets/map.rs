@@ -59,7 +59,14 @@ impl TrafficFlow {
 
     pub(crate) fn describe(&self) -> String {
         let (rate, success) = (format_rate(self.rate), format_success(self.counts.success_percent()));
-        format!("{}, {rate}, success: {success}", self.state.label())
+        let tcp = match self.counts.waiting.tcp {
+            tcp if tcp.connections == 0 => String::new(),
+            tcp => format!(
+                ", open connections: {}, {} bytes/s",
+                tcp.connections, tcp.bytes_per_second
+            ),
+        };
+        format!("{}, {rate}, success: {success}{tcp}", self.state.label())
     }
 }
 

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use proto::admin::v1 as pb;
 
 use super::{
-    Mitigation, ProblemCause, RegionEvidence, ServiceEvidence,
+    Mitigation, ProblemCause, RegionEvidence, ServiceEvidence, SingleActiveEvidence,
     findings::{Finding, RegionFindings, count_admitted, format_share, is_significant},
     state,
 };
@@ -23,7 +23,7 @@ pub fn assess_service(mut evidence: ServiceEvidence) -> pb::ServiceHealth {
         state::FAILING
     } else if !problems.is_empty() {
         state::DEGRADED
-    } else if outcomes.succeeded > 0 {
+    } else if outcomes.succeeded > 0 || total.waiting.tcp.connections > 0 {
         state::HEALTHY
     } else {
         state::NO_DATA
@@ -144,9 +144,20 @@ impl<'a> ServiceAssessment<'a> {
         let mut findings = RegionFindings::default();
         let own = self.evidence.regions.get(&self.evidence.own_region);
         let is_own = name == self.evidence.own_region;
+        let single = self.evidence.single_active.as_ref();
+        if let Some(SingleActiveEvidence { active, others }) = single {
+            if active.locality.region.as_str() != name {
+                return findings;
+            }
+            for other in others {
+                let (id, region) = (&other.id, &other.locality.region);
+                let text = format!("{id} in {region} passes its check too, while clients use {}", active.id);
+                findings.add(ProblemCause::MultipleActive, text, None);
+            }
+        }
         // A peer's endpoints are a reserve while there are local ones.
-        let is_relied_on = is_own || own.is_none_or(|own| own.ready == 0);
-        let is_replaced = is_relied_on && self.describe_other_regions(name).is_some();
+        let is_relied_on = is_own || single.is_some() || own.is_none_or(|own| own.ready == 0);
+        let is_replaced = is_relied_on && single.is_none() && self.describe_other_regions(name).is_some();
         let failover = is_replaced.then_some(Mitigation::Failover);
         if region.ready == 0 {
             if is_relied_on && (region.is_origin || region.endpoints > 0) {
@@ -170,7 +181,10 @@ impl<'a> ServiceAssessment<'a> {
         }
         if region.evacuated_percents > 0 && is_relied_on {
             let percent = region.evacuated_percents.div_ceil(region.ready);
-            let text = format!("a drill or an evacuation moves {percent} % of its traffic");
+            let text = match single {
+                Some(_) => "it is evacuated, but keeps its traffic until a standby is promoted".to_owned(),
+                None => format!("a drill or an evacuation moves {percent} % of its traffic"),
+            };
             findings.add(ProblemCause::Evacuated, text, failover);
         }
         let demand = self.rate(self.local_total);
@@ -236,7 +250,10 @@ impl<'a> ServiceAssessment<'a> {
             (region.endpoints > 0 || is_standby || stats.slo_total(None) > 0).then(|| pb::RegionHealth {
                 region: name.clone(),
                 endpoints: region.endpoints,
-                ready: region.ready,
+                ready: match self.evidence.single_active {
+                    Some(_) => region.endpoints,
+                    None => region.ready,
+                },
                 percent: 100.0 * count as f64 / total.max(1) as f64,
                 outcomes: Some(stats.outcomes()),
                 p99_ms: percentile_ms(&stats, 0.99),

@@ -1,8 +1,13 @@
 //! The input of an assessment. Deterministic, no I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use crate::{route::report::EndpointCondition, traffic::RequestStats};
+use crate::{
+    model::{Endpoint, ServiceName},
+    route::report::EndpointCondition,
+    traffic::RequestStats,
+    view::View,
+};
 
 /// A service with fewer recent requests is also judged by its earlier ones.
 const RECENT_REQUESTS_MIN: u64 = 10;
@@ -22,6 +27,36 @@ pub struct ServiceEvidence {
     pub look_back: Duration,
     /// By region. The empty key holds the requests for which no endpoint was found.
     pub regions: BTreeMap<String, RegionEvidence>,
+    /// Set for a single-active service that has an active endpoint.
+    pub single_active: Option<SingleActiveEvidence>,
+}
+
+/// The endpoints of a single-active service that pass their checks.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct SingleActiveEvidence {
+    pub active: Arc<Endpoint>,
+    /// Without those whose state may be long past: in a disconnected region, or with an expired lease.
+    pub others: Vec<Arc<Endpoint>>,
+}
+
+impl SingleActiveEvidence {
+    #[must_use]
+    pub fn find(view: &View, service: &ServiceName) -> Option<Self> {
+        let (_, entry) = view.service(service).filter(|(_, entry)| entry.is_single_active())?;
+        let active = Arc::clone(entry.active_endpoint()?);
+        let is_current = |it: &Endpoint| {
+            let region = &it.locality.region;
+            let is_connected = || view.region_status(region).is_none_or(|status| status.connected);
+            !it.unverified && (Some(region) == view.region() || is_connected())
+        };
+        let others = entry
+            .passing_endpoints()
+            .filter(|it| it.id != active.id && is_current(it));
+        let others = others.cloned().collect();
+        Some(Self { active, others })
+    }
 }
 
 /// A service's endpoints in one region, and the requests to them.

@@ -15,6 +15,13 @@ pub const FRONTED_ADDRESS_LABEL: &str = "isthmus.dev/fronted-address";
 /// The label of an endpoint whose state follows Kubernetes' EndpointSlices instead of its proxy's health checks.
 pub const READINESS_LABEL: (&str, &str) = ("isthmus.dev/readiness", "kubernetes");
 
+/// The label with which a service gets requests although its workload is not ready. Its value is `passing` or `warning`.
+/// It has the prefix of Consul's metadata, so that it stays with its service in every release.
+#[must_use]
+pub fn service_state_label(service: &ServiceName) -> String {
+    format!("isthmus.dev/consul.{}.state", service.name())
+}
+
 /// The health state of an endpoint, preserved across federation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -247,7 +247,25 @@ fn build_unused_endpoint_row(to: &str, endpoint: &Endpoint, reason: &RankReason)
 fn summarize_plan(target: &RouteTarget, query: &RouteQuery<'_>, plan: &FailoverPlan) -> String {
     let (service, from) = (&target.service, &query.source.locality);
     let (endpoints, port) = (query.entry.endpoints.len(), query.port);
+    let single = query.single_active_entry().map(ServiceEntry::active_endpoint);
     match (plan.level, &target.subset) {
+        (PlanAvailability::Nobody, _) if single == Some(None) => {
+            format!("{service} is single-active, and none of its {endpoints} endpoints is active; promote one")
+        }
+        (PlanAvailability::Healthy, _) if single.is_some() => {
+            let active = plan
+                .candidates()
+                .map(|it| format!("{} in {}", it.endpoint.id, it.endpoint.locality.region));
+            format!(
+                "{service} is single-active: all traffic goes to {}",
+                active.collect::<String>()
+            )
+        }
+        (PlanAvailability::LastResort, _) if single.is_some() => {
+            format!(
+                "{service} is single-active, and its active endpoint is unreachable; repair it or promote a standby"
+            )
+        }
         (PlanAvailability::Nobody, _) if endpoints > 0 => {
             format!("none of the {endpoints} endpoints of {service} can be used")
         }
@@ -310,11 +328,16 @@ impl FailoverPlan {
         by_policy.map(ToString::to_string).collect()
     }
 
-    /// Describes the rules that exclude endpoints for having no proxy, or for being on another node.
+    /// Describes why endpoints are excluded for having no proxy, being on another node or failing their check.
     #[must_use]
     pub fn endpoint_exclusions(&self) -> BTreeSet<String> {
         let reasons = self.excluded.iter().map(|excluded| &excluded.reason);
-        let by_rule = reasons.filter(|it| matches!(it, RankReason::MutualTlsRequired(_) | RankReason::OtherNode));
+        let by_rule = reasons.filter(|it| {
+            matches!(
+                it,
+                RankReason::MutualTlsRequired(_) | RankReason::OtherNode | RankReason::Unhealthy
+            )
+        });
         by_rule.map(|reason| format!("excluded: {reason}")).collect()
     }
 

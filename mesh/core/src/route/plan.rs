@@ -9,6 +9,7 @@ mod reasons;
 mod sessions;
 mod settings;
 mod shares;
+mod single_active;
 pub(super) mod spill;
 mod tiers;
 mod versions;
@@ -107,7 +108,7 @@ pub enum CandidateRank {
     Serving,
     /// Ejected by outlier detection, or behind gateways that are all ejected.
     Ejected,
-    /// Reports itself unhealthy. Tried last instead of failing the request.
+    /// Reports itself unhealthy. Tried last instead of failing an HTTP request.
     Unhealthy,
 }
 
@@ -159,6 +160,12 @@ pub enum RankReason {
     SamePod(EndpointId),
     /// The client called a ServiceImport's address, and this region does not export the service.
     NotExported,
+    /// The one endpoint of a single-active service that gets traffic.
+    Active,
+    /// An endpoint of a single-active service that does not pass its check.
+    Standby,
+    /// Passes its check, but this other endpoint of the single-active service is active.
+    Superseded(EndpointId),
 }
 
 /// An endpoint that may receive traffic, with its rank and share.
@@ -248,12 +255,11 @@ impl FailoverPlan {
 #[must_use]
 pub fn build_plan(query: &RouteQuery<'_>, evidence: &dyn HealthObservations) -> FailoverPlan {
     let settings = FailoverSettings::resolve(query);
-    let ClassifiedEndpoints {
-        candidates,
-        excluded,
-        weights,
-        ..
-    } = ClassifiedEndpoints::collect(query, &settings, evidence);
+    let all = ClassifiedEndpoints::collect(query, &settings, evidence);
+    if let Some(entry) = query.single_active_entry() {
+        return single_active::build_single_active_plan(entry, all);
+    }
+    let (candidates, excluded, weights) = (all.candidates, all.excluded, all.weights);
     let best = candidates.iter().map(|(_, candidate)| candidate.rank).min();
     let level = match best {
         None => PlanAvailability::Nobody,
@@ -353,8 +359,11 @@ impl ClassifiedEndpoints {
             Err(reason) => {
                 // Endpoints that are not ready, in maintenance or without a gateway count as lost capacity, which spills
                 // to other tiers. Other exclusions do not.
-                use RankReason::{GatewayOutage, Maintenance, NoGateway, PodNotReady};
-                if matches!(reason, PodNotReady | Maintenance | NoGateway(_) | GatewayOutage(_)) {
+                use RankReason::{GatewayOutage, Maintenance, NoGateway, PodNotReady, Unhealthy};
+                if matches!(
+                    reason,
+                    Unhealthy | PodNotReady | Maintenance | NoGateway(_) | GatewayOutage(_)
+                ) {
                     self.weights.entry(id).or_default().total += full;
                 }
                 let endpoint = Arc::clone(endpoint);
@@ -406,18 +415,13 @@ fn rank_endpoint(
         return Err(RankReason::NotThisPort(query.port));
     }
     eligibility::check_eligible(query, endpoint)?;
-    match endpoint.state {
-        EndpointState::Draining => return Err(RankReason::Draining),
-        EndpointState::Maintenance => return Err(RankReason::Maintenance),
-        EndpointState::Unhealthy if endpoint.has_kubernetes_readiness() => return Err(RankReason::PodNotReady),
-        EndpointState::Ready | EndpointState::Serving | EndpointState::Unhealthy => {}
-    }
+    eligibility::check_state(query, endpoint)?;
     let (view, cluster) = (query.view, &endpoint.cluster);
     if view.is_data_link_cut(&query.source.locality.region, region, query.now) {
         return Err(RankReason::LinkCut(region.clone()));
     }
     let mut path = HealthState::Up;
-    if endpoint.cluster != query.source.cluster {
+    if endpoint.cluster != query.source.cluster && evidence.uses_gateways() {
         let is_in_use = |gateway: &Gateway| !view.is_gateway_out(gateway, query.now);
         let mut gateways = find_usable_gateways(view, cluster, is_in_use).peekable();
         if gateways.peek().is_none() {

@@ -10,6 +10,7 @@ mod faults;
 mod forecast;
 mod members;
 mod placement;
+mod promotion;
 mod routes;
 mod spillover;
 #[cfg(test)]

@@ -47,6 +47,16 @@ pub struct WaitingRequests {
     pub open_streams: u32,
     /// Those that a drain has closed, and their clients have reopened elsewhere.
     pub reopened_streams: u32,
+    pub tcp: TcpLoad,
+}
+
+/// The open TCP connections, which a pool may use for hours without opening another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct TcpLoad {
+    pub connections: u32,
+    /// In both directions, since the previous report.
+    pub bytes_per_second: u32,
 }
 
 impl WaitingRequests {
@@ -55,6 +65,8 @@ impl WaitingRequests {
         self.overdue = self.overdue.saturating_add(other.overdue);
         self.open_streams = self.open_streams.saturating_add(other.open_streams);
         self.reopened_streams = self.reopened_streams.saturating_add(other.reopened_streams);
+        self.tcp.connections = self.tcp.connections.saturating_add(other.tcp.connections);
+        self.tcp.bytes_per_second = self.tcp.bytes_per_second.saturating_add(other.tcp.bytes_per_second);
     }
 
     /// How many are older than `limit`, or overdue if there is no limit.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use proto::{admin::v1::TrafficSlot, registry::v1 as pb};
 
 use super::{
-    LatencyHistogram, REASONS_MAX, RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge,
+    LatencyHistogram, REASONS_MAX, RequestStats, TcpLoad, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge,
     WaitingRequests,
 };
 use crate::model::{RegionId, ServiceName, WireError};
@@ -15,6 +15,8 @@ const VERSION_BYTES_MAX: usize = 63;
 const REASON_BYTES_MAX: usize = 32;
 /// The histogram class that counts client errors. A released message can get no field, and all releases ignore this class.
 const CLIENT_ERROR_CLASS: u32 = 65_535;
+/// In the same way, the waiting classes that hold the open TCP connections and their bytes per second.
+const TCP_CLASSES: [u32; 2] = [65_533, 65_534];
 
 impl TrafficCallee {
     /// Creates a traffic destination. `version` is the endpoints' `version` label, truncated if too long.
@@ -37,7 +39,11 @@ pub fn encode_report(callee: &TrafficCallee, counts: &RequestStats) -> pb::Traff
         classes.push(CLIENT_ERROR_CLASS);
         bucket_counts.push(counts.client_errors);
     }
-    let (waiting_classes, waiting_counts) = encode_buckets(&counts.waiting.ages);
+    let (mut waiting_classes, mut waiting_counts) = encode_buckets(&counts.waiting.ages);
+    if counts.waiting.tcp != TcpLoad::default() {
+        waiting_classes.extend(TCP_CLASSES);
+        waiting_counts.extend([counts.waiting.tcp.connections, counts.waiting.tcp.bytes_per_second]);
+    }
     pb::Traffic {
         service: callee.service.to_string(),
         version: callee.version.to_string(),
@@ -175,6 +181,10 @@ pub fn decode_report(message: &pb::Traffic) -> Result<(TrafficCallee, RequestSta
     }
     let ages = decode_buckets(&message.waiting_classes, &message.waiting_counts);
     let overdue = message.overdue.min(u32::try_from(ages.count()).unwrap_or(u32::MAX));
+    let [connections, bytes_per_second] = TCP_CLASSES.map(|class| {
+        let mut all = std::iter::zip(&message.waiting_classes, &message.waiting_counts);
+        all.find(|(it, _)| **it == class).map_or(0, |(_, count)| *count)
+    });
     let counts = RequestStats {
         retries: message.retries,
         waiting: WaitingRequests {
@@ -182,6 +192,10 @@ pub fn decode_report(message: &pb::Traffic) -> Result<(TrafficCallee, RequestSta
             overdue,
             open_streams: message.open_streams,
             reopened_streams: message.reopened_streams,
+            tcp: TcpLoad {
+                connections,
+                bytes_per_second,
+            },
         },
         spilled: message.spilled,
         ..RequestStats::decode(&message.classes, &message.counts, &message.failed)?

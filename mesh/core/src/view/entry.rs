@@ -42,6 +42,31 @@ impl ServiceEntry {
         values.any(personal_data::is_tagged)
     }
 
+    /// Whether any endpoint declares that only one may be active.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_single_active(&self) -> bool {
+        self.endpoints.values().any(|it| it.is_single_active())
+    }
+
+    /// The endpoints that could be the active one, with each pod once.
+    #[doc(hidden)]
+    pub fn passing_endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
+        let is_duplicate =
+            |it: &Endpoint| it.is_direct() && self.endpoints.values().any(|other| it.is_fronted_by(other));
+        self.endpoints
+            .values()
+            .filter(move |it| it.is_passing() && !is_duplicate(it))
+    }
+
+    /// The endpoint that clients use, if the service is single-active.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn active_endpoint(&self) -> Option<&Arc<Endpoint>> {
+        let passing = self.passing_endpoints();
+        passing.max_by(|one, other| one.active_precedence().cmp(&other.active_precedence()))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.service.is_none() && self.endpoints.is_empty() && self.rulings.is_empty()
     }

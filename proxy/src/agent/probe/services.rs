@@ -1,6 +1,6 @@
 //! Continuously health-checks all services of the workload, including those added by a reload. The workload is healthy
-//! when every service passes, except that among services marked `is_one_enough`, one passing is enough. All its
-//! endpoints share that state.
+//! when every service passes, except that among services marked `is_one_enough`, one passing is enough. A service
+//! passes when all its ports do.
 
 use std::{collections::BTreeMap, future::pending, mem, time::Duration};
 
@@ -13,7 +13,9 @@ use mesh::{
 use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
-use super::{HealthCheckDisplay, HealthCheckKind, HealthDebouncer, ProbeError, run_health_check};
+use super::{
+    HealthCheckDisplay, HealthCheckKind, HealthDebouncer, ProbeError, connect_to_application, run_health_check,
+};
 use crate::config::LocalService;
 
 /// Check interval until the application first passes.
@@ -26,18 +28,59 @@ type ServiceHealthStates = BTreeMap<(ServiceName, u16), ServiceHealthState>;
 struct ServiceHealthState {
     is_healthy: bool,
     is_one_enough: bool,
+    /// Unlike `is_healthy`, never assumed.
+    result: CheckResult,
 }
 
-/// Checks every service until shutdown. The returned channel holds whether the workload is healthy; one without
+/// The debounced result of a service's checks, worst first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CheckResult {
+    Failing,
+    /// Failing, although the application responds and accepts connections. Only for a single-active service.
+    Standby,
+    #[default]
+    Unknown,
+    Passing,
+}
+
+pub(crate) type CheckResults = BTreeMap<ServiceName, CheckResult>;
+
+/// The health of the workload and of each service at one time.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct WorkloadHealth {
+    pub(crate) is_healthy: bool,
+    pub(crate) services: CheckResults,
+}
+
+impl WorkloadHealth {
+    fn new(states: &ServiceHealthStates) -> Self {
+        let is_enough = states.values().any(|it| it.is_one_enough && it.is_healthy);
+        let mut services = CheckResults::new();
+        for ((name, _), state) in states {
+            let worst = services.entry(name.clone()).or_insert(CheckResult::Passing);
+            if !(state.is_one_enough && is_enough) {
+                *worst = state.result.min(*worst);
+            }
+        }
+        let is_healthy = is_workload_healthy(states);
+        Self { is_healthy, services }
+    }
+}
+
+/// Checks every service until shutdown. The first channel holds whether the workload is healthy; one without
 /// services always is.
 pub(crate) fn spawn_health_checks(
     mut services: watch::Receiver<Vec<LocalService>>,
+    single_active: Vec<ServiceName>,
     tasks: &TaskSupervisor,
     metrics: &MetricsRegistry,
-) -> watch::Receiver<bool> {
+) -> (watch::Receiver<bool>, watch::Receiver<WorkloadHealth>) {
     let states = initial_health_states(&services.borrow_and_update(), &ServiceHealthStates::new());
     let (healthy, receiver) = watch::channel(is_workload_healthy(&states));
+    let (health, details) = watch::channel(WorkloadHealth::new(&states));
     let checks = WorkloadHealthChecker {
+        health,
+        single_active,
         states: watch::Sender::new(states),
         healthy,
         metrics: metrics.clone(),
@@ -45,7 +88,7 @@ pub(crate) fn spawn_health_checks(
     };
     let checking = HANDOVER.run_until_replaced(Box::pin(checks.run(services)));
     tasks.spawn_until_shutdown("health", ExitPolicy::StopProcess, checking);
-    receiver
+    (receiver, details)
 }
 
 fn service_health_key(service: &LocalService) -> (ServiceName, u16) {
@@ -63,22 +106,33 @@ fn is_workload_healthy(states: &ServiceHealthStates) -> bool {
 fn initial_health_states(services: &[LocalService], before: &ServiceHealthStates) -> ServiceHealthStates {
     let joins_healthy = !before.is_empty() && is_workload_healthy(before);
     let state = |service: &LocalService| {
-        let was_healthy = before
-            .get(&service_health_key(service))
-            .map_or(joins_healthy, |old| old.is_healthy);
+        let old = before.get(&service_health_key(service));
+        let was_healthy = old.map_or(joins_healthy, |old| old.is_healthy);
         let is_unchecked = service.health.question == HealthCheckKind::None;
         let health = ServiceHealthState {
             is_healthy: service.health.reported.unwrap_or(is_unchecked || was_healthy),
             is_one_enough: service.health.is_one_enough,
+            result: match service.health.reported.or(is_unchecked.then_some(true)) {
+                Some(true) => CheckResult::Passing,
+                Some(false) => CheckResult::Failing,
+                None => old.map(|old| old.result).unwrap_or_default(),
+            },
         };
         (service_health_key(service), health)
     };
     services.iter().map(state).collect()
 }
 
+async fn is_listening(service: &LocalService) -> bool {
+    let connected = tokio::time::timeout(service.health.timeout, connect_to_application(service.app)).await;
+    matches!(connected, Ok(Ok(_)))
+}
+
 struct WorkloadHealthChecker {
     states: watch::Sender<ServiceHealthStates>,
     healthy: watch::Sender<bool>,
+    health: watch::Sender<WorkloadHealth>,
+    single_active: Vec<ServiceName>,
     metrics: MetricsRegistry,
     tasks: TaskSupervisor,
 }
@@ -109,8 +163,10 @@ impl WorkloadHealthChecker {
 
     fn update_states(&self, change: impl FnOnce(&mut ServiceHealthStates)) {
         self.states.send_modify(change);
-        let now = is_workload_healthy(&self.states.borrow());
-        self.healthy.send_if_modified(|before| mem::replace(before, now) != now);
+        let now = WorkloadHealth::new(&self.states.borrow());
+        self.healthy
+            .send_if_modified(|it| mem::replace(it, now.is_healthy) != *it);
+        self.health.send_if_modified(|it| mem::replace(it, now) != *it);
     }
 
     fn health_gauge(&self, service: &LocalService) -> metrics::Gauge {
@@ -131,8 +187,18 @@ impl WorkloadHealthChecker {
         let check = HealthCheckDisplay(&service.health.question, service.app);
         let mut reason = String::new();
         let mut has_started = was_healthy;
+        let mut verdict = state.map(|state| state.result).unwrap_or_default();
+        let is_single_active = self.single_active.contains(&service.name);
+        let consequence = match service.protocol.is_http() {
+            _ if service.publishes_not_ready => "the service stays published (publish_not_ready)",
+            _ if is_single_active => "this endpoint is a standby until the check succeeds",
+            true => "until the check succeeds, requests come here only if no other endpoint is usable",
+            false => "this endpoint gets no new connections until the check succeeds",
+        };
         loop {
             let due = clock::now() + service.health.interval;
+            // Before the check, so that an application that starts in between does not count as a standby.
+            let is_listening = is_single_active && streak.is_healthy == Some(false) && is_listening(service).await;
             let result = if has_started {
                 run_health_check(&service.health, service.app, &self.tasks).await
             } else {
@@ -140,11 +206,19 @@ impl WorkloadHealthChecker {
             };
             has_started |= result.is_ok();
             let changed = streak.record(result.is_ok());
-            if changed {
+            let before = verdict;
+            verdict = match (&result, streak.is_healthy) {
+                (Ok(()), Some(true)) => CheckResult::Passing,
+                (Err(ProbeError::Timeout(_)), Some(false)) => CheckResult::Failing,
+                (Err(_), Some(false)) if is_listening => CheckResult::Standby,
+                (Err(_), Some(false)) => CheckResult::Failing,
+                _ => before,
+            };
+            if changed || verdict != before {
                 gauge.set(f64::from(u8::from(result.is_ok())));
                 self.update_states(|states| {
                     if let Some(health) = states.get_mut(&service_health_key(service)) {
-                        health.is_healthy = result.is_ok();
+                        (health.is_healthy, health.result) = (result.is_ok(), verdict);
                     }
                 });
             }
@@ -158,7 +232,7 @@ impl WorkloadHealthChecker {
                     warn!(
                         service = %service.name,
                         port = service.port,
-                        "health check failed: {check}: {reason}; no requests are sent here until it succeeds"
+                        "health check failed: {check}: {reason}; {consequence}"
                     );
                 }
                 Ok(()) | Err(_) => {}

@@ -194,7 +194,7 @@ async fn failed_check_is_logged_even_if_none_ever_passed() {
     };
     let tasks = TaskSupervisor::new(Shutdown::default());
     let (_changes, services) = tokio::sync::watch::channel(vec![service.clone()]);
-    let _healthy = spawn_health_checks(services, &tasks, &MetricsRegistry::default());
+    let _healthy = spawn_health_checks(services, Vec::new(), &tasks, &MetricsRegistry::default()).0;
     let text = tokio::time::timeout(Duration::from_secs(20), async {
         loop {
             let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
@@ -312,7 +312,7 @@ async fn a_workload_is_healthy_when_all_of_its_services_are() {
         build_local_test_service(second),
     ];
     let (_changes, services) = tokio::sync::watch::channel(services.to_vec());
-    let mut all = spawn_health_checks(services, &tasks, &MetricsRegistry::default());
+    let mut all = spawn_health_checks(services, Vec::new(), &tasks, &MetricsRegistry::default()).0;
     assert!(!*all.borrow(), "a workload is unhealthy until its first check");
     let listener = TcpListener::bind(second).await.unwrap();
     tokio::time::timeout(TEST_TIMEOUT, all.wait_for(|healthy| *healthy))
@@ -338,13 +338,15 @@ async fn a_workload_is_healthy_when_all_of_its_services_are() {
     let tasks = TaskSupervisor::new(Shutdown::default());
     let services = vec![loose(first.local_addr().unwrap()), loose(find_closed_port().await)];
     let (_changes, services) = tokio::sync::watch::channel(services);
-    let mut one = spawn_health_checks(services, &tasks, &MetricsRegistry::default());
+    let mut one = spawn_health_checks(services, Vec::new(), &tasks, &MetricsRegistry::default()).0;
     let healthy = tokio::time::timeout(TEST_TIMEOUT, one.wait_for(|healthy| *healthy)).await;
     assert!(healthy.unwrap().is_ok());
     let none = TaskSupervisor::new(Shutdown::default());
     let (_changes, services) = tokio::sync::watch::channel(Vec::new());
     assert!(
-        *spawn_health_checks(services, &none, &MetricsRegistry::default()).borrow(),
+        *spawn_health_checks(services, Vec::new(), &none, &MetricsRegistry::default())
+            .0
+            .borrow(),
         "a workload without services is healthy"
     );
 }

@@ -16,7 +16,7 @@ use mesh::{
 };
 use thiserror::Error;
 
-use super::{route::OutboundRoute, route_cache::RouteCache};
+use super::{active_endpoint::ActiveEndpoint, route::OutboundRoute, route_cache::RouteCache};
 use crate::{
     outbound::{
         policy::traffic_policy::TrafficPolicyState,
@@ -223,7 +223,10 @@ impl RouteBuilder {
             balancer.set_trial(&plan, &steering.controller);
         }
         let lifetimes = last.as_ref().map(|it| Arc::clone(&it.lifetimes)).unwrap_or_default();
+        let previous = last.as_ref().and_then(|it| it.active.as_ref());
+        let active = ActiveEndpoint::for_route(previous, &built_from.1, balancer.all_endpoints().next());
         Ok(OutboundRoute {
+            active,
             label: format!("{}:{}", target.service, target.port),
             table: kept.map_or(newest, |kept| kept.table.clone()),
             traffic_policy,
@@ -328,6 +331,7 @@ impl RouteBuilder {
         let limits = policy.and_then(|state| state.policy.pool.as_ref());
         let has_others = plan.candidates().nth(1).is_some();
         let uses_errors = plan.evidence.errors && !plan.evidence.is_report_only;
+        let is_any_endpoint_good = target.subset.is_none() && !query.entry.is_single_active();
         let cluster_ip_peers = self.find_cluster_ip_peers(query.view, &target.service);
         move |candidate| {
             let gateways = match &candidate.via {
@@ -362,7 +366,7 @@ impl RouteBuilder {
                     stats,
                     gateways,
                     has_others,
-                    allows_fallback: target.subset.is_none() || cluster_ip_peers.is_some(),
+                    allows_fallback: is_any_endpoint_good || cluster_ip_peers.is_some(),
                     cluster_ip_peers: cluster_ip_peers.clone(),
                     connect_timeout: limits.and_then(|limits| limits.connect_timeout),
                     connection_requests_max: limits

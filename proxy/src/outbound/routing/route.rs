@@ -14,6 +14,7 @@ use mesh::{
     rules::TrafficKind,
 };
 
+use super::active_endpoint::ActiveEndpoint;
 use crate::{
     outbound::{
         local_reply::OutboundError,
@@ -42,6 +43,8 @@ pub(crate) struct OutboundRoute {
     /// The reason to give clients if no endpoint is usable and a FailoverPolicy or a drill excludes some.
     pub(crate) exclusion_reason: Option<String>,
     pub(crate) balancer: LoadBalancer,
+    /// Set for a single-active service.
+    pub(crate) active: Option<Arc<ActiveEndpoint>>,
     /// Whether a server's proxy may return requests that exceed the capacity it has learned.
     pub(crate) can_spill: bool,
     pub(crate) lifetimes: Arc<super::tunnel::ConnectionLifetimes>,

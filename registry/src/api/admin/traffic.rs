@@ -72,7 +72,9 @@ impl AdminHandler {
             reply.over_ms = saturate_to_u64(over.as_millis());
             edges.retain(|((edge, _), _)| !is_by_namespace || namespaces.contains(edge.callee.service.namespace()));
             if !self.wants_client_errors {
-                edges.iter_mut().for_each(|((_, counts), _)| counts.client_errors = 0);
+                for ((_, counts), _) in &mut edges {
+                    (counts.client_errors, counts.waiting.tcp) = Default::default();
+                }
             }
             reply.traffic = encode_busiest_edges(edges);
         }

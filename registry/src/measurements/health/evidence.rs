@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
-    health::{RegionEvidence, ServiceEvidence},
+    health::{RegionEvidence, ServiceEvidence, SingleActiveEvidence},
     model::{ClusterId, EndpointState, RegionId, ServiceName, Timestamp, View},
     rules::drill_effect::DrillAction,
 };
@@ -61,7 +61,7 @@ impl<'a> EvidenceSource<'a> {
         }
     }
 
-    /// Without requests, the only possible problem is a region that lacks a ready endpoint.
+    /// Without requests, the only possible problem is a region that lacks a ready endpoint, or a second active one.
     pub(super) fn may_have_problem(&self, service: &ServiceName) -> bool {
         let clusters = self.state.endpoint_counts().clusters(service);
         let mut regions = self
@@ -71,6 +71,7 @@ impl<'a> EvidenceSource<'a> {
         let is_served_in = |region| clusters.clone().any(|(other, _, it)| other == region && it.serving > 0);
         self.measurements.requests.contains_key(service)
             || !self.is_served_locally(service) && !regions.all(is_served_in)
+            || SingleActiveEvidence::find(self.view, service).is_some_and(|it| !it.others.is_empty())
     }
 
     fn is_served_locally(&self, service: &ServiceName) -> bool {
@@ -108,7 +109,8 @@ impl<'a> EvidenceSource<'a> {
             regions.clone_from(requests);
             self.add_avoided_endpoints(service, &mut regions);
         }
-        let covers_all = coverage == RegionCoverage::All || !self.is_served_locally(service);
+        let single_active = SingleActiveEvidence::find(self.view, service);
+        let covers_all = coverage == RegionCoverage::All || single_active.is_some() || !self.is_served_locally(service);
         let is_covered = |name: &RegionId, regions: &BTreeMap<String, RegionEvidence>| {
             covers_all || self.state.region() == Some(name) || regions.contains_key(name.as_str())
         };
@@ -142,6 +144,7 @@ impl<'a> EvidenceSource<'a> {
             window: HEALTH_WINDOW,
             look_back: HEALTH_LOOK_BACK,
             regions,
+            single_active,
         }
     }
 }

@@ -205,6 +205,7 @@ impl DrillCounters {
     fn add_traffic(&mut self, proxy: &WorkloadId, traffic: &CalleeCounts, now: Instant) {
         for (callee, counts) in traffic {
             let mut finished = counts.clone();
+            finished.waiting.tcp = mesh::traffic::TcpLoad::default();
             let waiting = std::mem::take(&mut finished.waiting);
             let key = (proxy.clone(), callee.clone());
             if waiting == WaitingRequests::default() {

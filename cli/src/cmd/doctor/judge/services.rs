@@ -33,7 +33,11 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         check_standby(service, own, findings);
         for problem in &service.problems {
             let (seen, next) = (format_problem(service, problem), suggest_next_step(service, problem));
-            if is_unserved && problem.cause == ProblemCause::NoEndpoints.as_str() {
+            if problem.cause == ProblemCause::MultipleActive.as_str() {
+                let next =
+                    "demote the one that clients do not use with the database's manager, and check it for writes";
+                findings.add_fault("multiple-active", &seen, next);
+            } else if is_unserved && problem.cause == ProblemCause::NoEndpoints.as_str() {
                 findings.add_fault("no-endpoint", &seen, &next);
             } else if !stranded_in.is_empty() && problem.cause == ProblemCause::NoEndpoints.as_str() {
                 let seen = format!("{seen}; its only ready endpoints are in unreachable {stranded_in}");

@@ -69,7 +69,9 @@ impl ServiceGraph {
                 name_caller(&edge.caller, &known, &grants),
                 edge.callee.service.to_string(),
             );
-            let Some(success) = measured.counts.success_percent().filter(|_| caller != service) else {
+            let is_connected = measured.counts.waiting.tcp.connections > 0;
+            let success = measured.counts.success_percent().or(is_connected.then_some(100.0));
+            let Some(success) = success.filter(|_| caller != service) else {
                 continue;
             };
             let state = health

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use proto::admin::v1 as pb;
 
 use super::{
-    FailoverPlan, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, find_usable_gateways, shares::TierShares,
+    FailoverPlan, LocalityTier, PlanAvailability, RankReason, RouteCandidate, RouteQuery, find_usable_gateways,
+    shares::TierShares,
 };
 use crate::{
     model::{ClusterId, Endpoint, Gateway, Timestamp},
@@ -42,7 +43,8 @@ impl FailoverPlan {
     #[must_use]
     pub fn can_take_drained_clients(&self) -> bool {
         let is_last_resort = |tier: &LocalityTier| tier.keep <= 0.0 && tier.share > 0.0;
-        self.level == PlanAvailability::Healthy && !self.tiers.iter().any(is_last_resort)
+        let is_only_one = self.candidates().any(|it| it.reason == RankReason::Active);
+        self.level == PlanAvailability::Healthy && !is_only_one && !self.tiers.iter().any(is_last_resort)
     }
 }
 

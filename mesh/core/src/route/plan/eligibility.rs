@@ -4,7 +4,9 @@
 use super::{RankReason, RouteQuery};
 use crate::{
     access::EffectiveMtlsModes,
-    model::{Endpoint, ExportAudience, FRONTED_ADDRESS_LABEL, NODE_LABEL},
+    model::{
+        Endpoint, EndpointState, ExportAudience, FRONTED_ADDRESS_LABEL, NODE_LABEL, Protocol, service_state_label,
+    },
     route::policy::{local_selectors, requires_istio_mutual},
     rules::access::MtlsMode,
 };
@@ -36,6 +38,21 @@ pub(super) fn check_eligible(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Res
         return Err(RankReason::MutualTlsRequired(rule.into()));
     }
     Ok(())
+}
+
+/// A failing HTTP endpoint remains a last resort. A TCP one does not, because a connection would stay there.
+pub(super) fn check_state(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Result<(), RankReason> {
+    let port = query.entry.service.as_ref().and_then(|it| it.port(query.port));
+    let is_tcp = port.is_some_and(|port| port.protocol == Protocol::Tcp);
+    // Below feature level 12, a service that passes has the state of another one of its workload that fails.
+    let passes_alone = || endpoint.labels.get(&service_state_label(&endpoint.service)).is_some();
+    match endpoint.state {
+        EndpointState::Draining => Err(RankReason::Draining),
+        EndpointState::Maintenance => Err(RankReason::Maintenance),
+        EndpointState::Unhealthy if endpoint.has_kubernetes_readiness() => Err(RankReason::PodNotReady),
+        EndpointState::Unhealthy if is_tcp && !passes_alone() => Err(RankReason::Unhealthy),
+        EndpointState::Ready | EndpointState::Serving | EndpointState::Unhealthy => Ok(()),
+    }
 }
 
 /// Applies `internalTrafficPolicy: Local`. Older sidecars report no node, so an unknown node excludes nothing.

@@ -31,6 +31,9 @@ impl fmt::Display for RankReason {
             Self::DirectInOtherCluster(id) => write!(f, "has no proxy, so only clients in cluster {id} can reach it"),
             Self::OtherNode => f.write_str("not on the client's node, and internalTrafficPolicy is Local"),
             Self::NotExported => f.write_str("not exported, and the client called the ServiceImport"),
+            Self::Active => f.write_str("active"),
+            Self::Standby => f.write_str("standby"),
+            Self::Superseded(active) => write!(f, "passes its check too, but {active} is active"),
             Self::SamePod(other) => write!(f, "the same pod is called as {other}"),
         }
     }

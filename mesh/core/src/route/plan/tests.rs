@@ -2,6 +2,7 @@ mod drills;
 mod effects;
 mod pod_readiness;
 mod rollouts;
+mod single_active;
 mod topology_hints;
 
 use std::time::Duration;

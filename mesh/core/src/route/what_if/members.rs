@@ -2,7 +2,7 @@
 
 use proto::admin::v1::{PredictedProblem, Prediction};
 
-use super::{Scenario, build_problem, combine::sort_by_severity};
+use super::{Scenario, build_problem, combine::sort_by_severity, promotion::find_promotion_problem};
 use crate::{
     model::{Endpoint, EndpointState},
     view::View,
@@ -11,13 +11,15 @@ use crate::{
 /// Fewer members cannot outvote a failed one, so they hardly form a quorum.
 const QUORUM_MEMBERS_MIN: usize = 3;
 
-/// Says how many members would be left. The asking region does this, because older peers reject an unknown cause.
+/// Says how many members would be left, and which standby must be promoted. The asking region does this, because older peers reject an unknown cause.
 pub fn add_member_problems(prediction: &mut Prediction, scenario: &Scenario, view: &View) {
     for predicted in &mut prediction.services {
         let found = predicted.service.parse().ok().and_then(|name| view.service(&name));
         let endpoints = found.into_iter().flat_map(|(_, entry)| entry.endpoints.values());
         let members = Vec::from_iter(endpoints.map(|it| &**it).filter(|it| is_member(view, it)));
         predicted.problems.extend(find_problem(scenario, &members));
+        let promotion = found.and_then(|(_, entry)| find_promotion_problem(scenario, entry));
+        predicted.problems.extend(promotion);
         predicted.problems.sort_by_key(|problem| !problem.blocks);
     }
     sort_by_severity(prediction);

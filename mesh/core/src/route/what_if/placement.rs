@@ -7,6 +7,7 @@ use proto::admin::v1::{EndpointScope, PredictedProblem};
 use super::{
     EXISTING_PREFIX, ObservedFaults, Scenario, TOLERANCE, build_problem, describe_scope,
     faults::{health_state, is_connection_fault},
+    promotion::promote_standby,
     routes::{Destination, RouteIndex},
 };
 use crate::{
@@ -145,9 +146,17 @@ impl<'a> ScenarioPlanner<'a> {
             prefer: &[],
             now: self.now,
         };
+        let promoted = promote_standby(self.scenario, query.entry, |it| {
+            let policies = FailoverPolicies::for_service(query.view, &target.service);
+            policies.excluded_by(&it.locality.region).is_none()
+        });
+        let after = RouteQuery {
+            entry: promoted.as_ref().unwrap_or(query.entry),
+            ..query
+        };
         let during = match self.scenario.evacuated_percent {
-            Some(_) => build_plan(&query, self.faults),
-            None => build_plan(&query, &ScopeDown { planner, entry }),
+            Some(_) => build_plan(&after, self.faults),
+            None => build_plan(&after, &ScopeDown { planner, entry }),
         };
         let balance = find_effective_policy(entry, query.view.region(), target, &query.source.client).balance;
         let is_sticky = balance.is_some_and(|balance| matches!(balance.choice, LbAlgorithm::Hash(_)));

@@ -8,6 +8,7 @@ use mesh::{
     identity::Alpn,
     model::Protocol,
     route::{
+        balance::BalancedEndpoint,
         eject::{FailureKind, MonotonicTime},
         outcome::RequestKind,
     },
@@ -28,7 +29,11 @@ use crate::{
     outbound::{
         local_reply::OutboundError,
         policy::retry::RetryState,
-        routing::{route::OutboundRoute, state::OutboundState},
+        routing::{
+            active_endpoint::{ActiveEndpoint, WAITING_MAX},
+            route::OutboundRoute,
+            state::OutboundState,
+        },
         upstream::{
             dial::{TrackedGateway, UpstreamDialError},
             direct::DirectUpstream,
@@ -39,6 +44,12 @@ use crate::{
     },
     telemetry::AcceptedConnection,
 };
+
+/// How long a connection waits for an active endpoint. Longer than a planned switchover, and about a driver's connect timeout.
+const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The pause before an active endpoint that has refused is dialed again. It grows with the wait; a promotion ends it.
+const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
+const REDIAL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// A tunnel to one endpoint. Counts as load on it until dropped.
 pub(crate) struct EndpointTunnel {
@@ -97,35 +108,89 @@ impl<'a> TunnelConnector<'a> {
     /// Tries endpoints until the proxy of one completes the TLS handshake. Pass the result to [`Self::confirm_tunnel`].
     pub(crate) async fn dial_next(&mut self) -> Result<EndpointTunnel, OutboundError> {
         self.attempts.sequence.max = self.shared.settings.load().tries_max as usize;
+        if let Some(active) = &self.route.active {
+            return Box::pin(self.dial_active(active)).await;
+        }
         while let Some(endpoint) = self.attempts.sequence.next_untried_endpoint(&self.route.balancer) {
-            let sequence = &mut self.attempts.sequence;
-            let alpn = match sequence.offers_spillover || sequence.is_queued() {
-                true => spillover_alpn(sequence.fallback(&self.route.balancer, &endpoint)),
-                false => ALPN_TUNNEL_CLIENT,
-            };
-            sequence.tried.push(Arc::clone(&endpoint));
-            let began = self.shared.health.started.elapsed();
-            let in_flight = endpoint.upstream.stats.begin_request();
-            match dial_tunnel(self.shared, self.route, &endpoint, alpn).await {
-                Ok(stream) => {
-                    let (health, sampling) = (&self.shared.health, self.attempts.sampling());
-                    let sampler = self.expects_response.then_some(&endpoint.sampler);
-                    return Ok(EndpointTunnel {
-                        sample: sampler.and_then(|it| it.begin(health, RequestKind::default, sampling, began)),
-                        stream,
-                        endpoint,
-                        early_bytes: 0,
-                        began,
-                        in_flight,
-                    });
-                }
-                Err(error) => {
-                    endpoint.metrics.failed.increment(1);
-                    self.last_error = error.to_string();
-                }
+            if let Some(tunnel) = self.dial_endpoint(endpoint).await {
+                return Ok(tunnel);
             }
         }
         Err(OutboundError::unreachable(&self.route.label, &self.last_error))
+    }
+
+    /// Dials the active endpoint of a single-active service, and waits if there is none or it has just failed.
+    async fn dial_active(&mut self, active: &ActiveEndpoint) -> Result<EndpointTunnel, OutboundError> {
+        let (started, mut changes) = (self.shared.health.started, active.current.subscribe());
+        let mut permit = None;
+        let reason = loop {
+            let endpoint = changes.borrow_and_update().clone();
+            let tried = &mut self.attempts.sequence.tried;
+            let is_repeat = |it: &RouteEndpoint| tried.last().is_some_and(|last| last.is_same_endpoint(it));
+            let must_wait = endpoint.as_deref().is_none_or(is_repeat);
+            tried.drain(..tried.len().saturating_sub(1));
+            if must_wait && permit.is_none() {
+                permit = active.waiting.try_acquire().ok();
+                if permit.is_none() {
+                    break format!("{WAITING_MAX} connections are already waiting for its active endpoint");
+                }
+            }
+            let waited = started.elapsed().saturating_sub(self.began);
+            let pause = (waited / 4).clamp(REDIAL_PAUSE_MIN, REDIAL_PAUSE_MAX);
+            let deadline = tokio::time::sleep_until(started + self.began + ACTIVE_WAIT_MAX);
+            let has_endpoint = endpoint.is_some();
+            let dial = async {
+                if must_wait {
+                    tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+                }
+                self.dial_endpoint(endpoint?).await
+            };
+            tokio::select! {
+                biased; // A dial to an endpoint that has gone dark must not outlast the promotion of another.
+                _ = changes.changed() => {}
+                () = deadline => break format!("no active endpoint within {} s", ACTIVE_WAIT_MAX.as_secs()),
+                tunnel = dial, if has_endpoint => {
+                    // After a change, the check of the open connections may have missed this one.
+                    if let Some(tunnel) = tunnel.filter(|_| matches!(changes.has_changed(), Ok(false))) {
+                        return Ok(tunnel);
+                    }
+                }
+            }
+        };
+        Err(OutboundError::unreachable(
+            &self.route.label,
+            format!("{reason}; {}", self.last_error),
+        ))
+    }
+
+    async fn dial_endpoint(&mut self, endpoint: Arc<RouteEndpoint>) -> Option<EndpointTunnel> {
+        let sequence = &mut self.attempts.sequence;
+        let alpn = match sequence.offers_spillover || sequence.is_queued() {
+            true => spillover_alpn(sequence.fallback(&self.route.balancer, &endpoint)),
+            false => ALPN_TUNNEL_CLIENT,
+        };
+        sequence.tried.push(Arc::clone(&endpoint));
+        let began = self.shared.health.started.elapsed();
+        let in_flight = endpoint.upstream.stats.begin_request();
+        match dial_tunnel(self.shared, self.route, &endpoint, alpn).await {
+            Ok(stream) => {
+                let (health, sampling) = (&self.shared.health, self.attempts.sampling());
+                let sampler = self.expects_response.then_some(&endpoint.sampler);
+                Some(EndpointTunnel {
+                    sample: sampler.and_then(|it| it.begin(health, RequestKind::default, sampling, began)),
+                    stream,
+                    endpoint,
+                    early_bytes: 0,
+                    began,
+                    in_flight,
+                })
+            }
+            Err(error) => {
+                endpoint.metrics.failed.increment(1);
+                self.last_error = error.to_string();
+                None
+            }
+        }
     }
 
     /// Forwards the client's first bytes until an application accepts the connection, and moves to another endpoint if
@@ -202,7 +267,9 @@ impl<'a> TunnelConnector<'a> {
                     return Ok(Some(tunnel));
                 }
                 Ok(TunnelStatus::ApplicationDown) => {
-                    eject();
+                    if self.route.active.is_none() {
+                        eject();
+                    }
                     ("its application does not accept connections".to_owned(), true)
                 }
                 Ok(TunnelStatus::Busy) => ("too many connections from this client".to_owned(), true),

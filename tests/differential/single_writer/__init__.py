@@ -1,0 +1,1 @@
+"""Services with one active endpoint, against servers whose role the test sets."""

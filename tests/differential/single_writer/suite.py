@@ -1,0 +1,172 @@
+"""Tests what clients and operators see of a primary and its standby when roles change and parts fail."""
+
+import argparse
+import time
+from functools import partial
+
+from differential.checks import Groups, add_check_arguments, eventually, expect, expect_refusal, run_checks
+from differential.single_writer.site import LABEL, MEMBER, Database, Session, Site, frozen, write
+
+
+def check_failing_endpoint(site: Site) -> None:
+    """Without the label. While the primary fails its check, nobody gets connections, with or without the registry."""
+    site.start(labels={})
+    site.eu.is_primary = False
+    site.expect_writer("closed")
+    site.eu.is_primary = True
+    site.expect_writer("eu")
+    with frozen(site.regions["eu"].registry):
+        site.eu.is_primary = False
+        site.expect_writer("closed")
+    expect("writes to the standby", site.us.writes, [])
+    assert "gets no new connections" in site.eu.proxy.log.read_text()
+
+
+def check_own_health(site: Site) -> None:
+    """The standby's other service stays ready."""
+    site.start(labels={})
+    endpoints = site.query("us", "why", "member.shop")["candidates"]
+    expect("the member", [it["reason"] for it in endpoints], ["ready"])
+    expect("the member's response", write(site.clients[1], MEMBER), "us")
+
+
+def check_maintenance(site: Site) -> None:
+    site.start()
+    sessions = [Session(client) for client in site.clients]
+    expect("before", [it.write() for it in sessions], ["eu", "eu"])
+    site.cli("eu", "endpoints", "maintenance", "eu-db")
+    expect("idle sessions", [it.read() for it in sessions], ["closed", "closed"])
+    site.us.is_primary = True
+    site.expect_writer("us")
+
+
+def check_waiting(site: Site) -> None:
+    """A write that begins between demotion and promotion arrives once. Without a promotion, the wait ends."""
+    site.start()
+    site.eu.is_primary = False
+    site.eu.wait_for_failed_checks()
+    expect("without a promotion", write(site.clients[0]), "closed")
+    sessions = [Session(client) for client in site.clients]
+    for number, session in enumerate(sessions):
+        session.sendall(b"early %d\n" % number)
+    site.eu.wait_for_failed_checks()
+    site.us.is_primary = True
+    expect("responses", [it.read() for it in sessions], ["us", "us"])
+    early = [sorted(row for row in it.writes if "early" in row) for it in (site.eu, site.us)]
+    expect("early writes", early, [[], ["early 0", "early 1"]])
+
+
+def check_without_registry(site: Site) -> None:
+    """Clients still believe in the demoted primary. Its proxy refuses them, and loses none of their bytes."""
+    site.start()
+    sessions = [Session(client) for client in site.clients]
+    expect("before", [it.write() for it in sessions], ["eu", "eu"])
+    with frozen(*(region.registry for region in site.regions.values())):
+        site.eu.is_primary = False
+        expect("idle sessions", [it.read() for it in sessions], ["closed", "closed"])
+        late = Session(site.clients[1])
+        late.sendall(b"late\n")
+        site.eu.wait_for_failed_checks()
+        assert "late" not in site.eu.writes
+        site.eu.is_primary = True
+        expect("the response", (late.read(), site.eu.writes.count("late")), ("eu", 1))
+
+
+def check_two_writers(site: Site) -> None:
+    """Clients follow a promotion at once, and do not return to an old primary, even if it restarts."""
+    site.start()
+    sessions = [Session(client) for client in site.clients]
+    expect("before", [it.write() for it in sessions], ["eu", "eu"])
+    site.us.is_primary = True
+    expect("idle sessions", [it.read() for it in sessions], ["closed", "closed"])
+    site.expect_writer("us")
+
+    def has_finding() -> bool:
+        return any(it["name"] == "multiple-active" for it in site.query("eu", "doctor")["findings"])
+
+    eventually("doctor's finding", has_finding)
+    site.eu.stop()
+    eventually("problems", lambda: site.list_problems("eu"), [])
+    restarted = Database("eu", is_primary=True, port=site.eu.port)
+    eventually("problems", lambda: site.list_problems("us"), ["multiple-active"])
+    expect("writers", [write(client) for client in site.clients], ["us", "us"])
+    expect("writes to the old primary", restarted.writes, [])
+
+
+def check_dark_region(site: Site, has_standby_restarted: bool) -> None:
+    """`us` keeps the last state of `eu`, whose primary returns as it was."""
+    site.start()
+    client, eu = site.clients[1], site.regions["eu"]
+    pooled = Session(client)
+    expect("before", pooled.write(), "eu")
+    with frozen(eu.registry, eu.gateway, site.eu.proxy):
+        dialing = Session(client)
+        if has_standby_restarted:
+            site.us.stop()
+            eventually("the failed check", lambda: "refused" in site.us.proxy.log.read_text())
+            site.us = Database("us", is_primary=True, port=site.us.port)
+        site.us.is_primary, promoted_at = True, time.monotonic()
+        expect("the pooled session", pooled.read(), "closed")
+        expect("a session that was connecting", dialing.write(), "us")
+        print(f"       writes resumed {time.monotonic() - promoted_at:.1f} s after the promotion")
+    eventually("problems", lambda: site.list_problems("eu"), ["multiple-active"])
+    site.expect_writer("us")
+    expect("writers", {write(client) for client in site.clients * 10}, {"us"})
+
+
+def check_reports(site: Site) -> None:
+    """The standby's region is healthy, and an evacuation leaves its clients with the writer."""
+    site.start()
+    pooled = Session(site.clients[1])
+    expect("before", pooled.write(), "eu")
+    eventually("states", lambda: [site.why(it)["health"][0]["state"] for it in site.regions], ["healthy"] * 2)
+    for region in site.regions:
+        expect("roles", [it["reason"] for it in site.why(region)["candidates"]], ["active", "standby"])
+        findings = site.query(region, "doctor")["findings"]
+        expect("doctor", [it for it in findings if "db.shop" in it["seen"] and it["level"] != "ok"], [])
+
+    def read_load() -> list[tuple[int, bool]]:
+        pooled.write("x" * 1000)
+        return [(it["connections"], it["bytes_per_second"] > 0) for it in site.query("us", "top", "db.shop")["rows"]]
+
+    eventually("connections and bytes", lambda: (1, True) in read_load())
+    for event in ("down", "evacuated"):
+        output = site.cli("eu", "what-if", "--region", "eu", "--service", "db.shop", event)
+        assert "a standby of db.shop must be promoted" in output, output
+    assert "promote" not in site.cli("us", "what-if", "--region", "us", "--service", "db.shop", "down")
+    assert "until a standby is promoted" in site.try_cli("eu", "evacuate", "eu", "--reason", "test", "--force").stderr
+    eventually("problems", lambda: site.list_problems("us"), ["evacuated"])
+    expect("during the evacuation", [pooled.write(), write(site.clients[0])], ["eu", "eu"])
+
+
+def check_configuration(site: Site) -> None:
+    site.start_region("eu")
+    for name, problem in (("typo", "not the name of a [[service]]"), ("member", "passes on a standby too")):
+        expect_refusal(partial(site.add_database, "eu", True, dict.fromkeys(LABEL, name)), problem)
+    manager = Database("manager", is_primary=True)
+    site.add_database("eu", False, LABEL, health=f", port = {manager.port}")
+    eventually("a check on another port", lambda: [it["reason"] for it in site.why("eu")["candidates"]], ["active"])
+
+
+GROUPS: Groups[Site] = {
+    "default": {
+        "waiting": check_waiting,
+        "reports": check_reports,
+        "two-writers": check_two_writers,
+        "dark-region": partial(check_dark_region, has_standby_restarted=False),
+        "dark-region-restart": partial(check_dark_region, has_standby_restarted=True),
+        "failing-endpoint": check_failing_endpoint,
+        "own-health": check_own_health,
+        "maintenance": check_maintenance,
+        "without-registry": check_without_registry,
+        "configuration": check_configuration,
+    }
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_check_arguments(parser, GROUPS)
+
+
+def run(args: argparse.Namespace) -> int:
+    return run_checks(args, GROUPS, Site)
