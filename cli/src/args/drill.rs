@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{ArgGroup, Args, Subcommand, value_parser};
+use clap::{ArgGroup, Args, Subcommand, builder::NonEmptyStringValueParser, value_parser};
 
 use super::what_if::ScopeArgs;
 
@@ -50,6 +50,14 @@ pub(crate) enum DrillKind {
         /// Also close long-lived streams and TCP connections to the evacuated endpoints
         #[arg(long)]
         drain: bool,
+        /// A shell command that moves the database's primary, run once when the drill starts. The test after -- measures the time without service
+        #[arg(long, value_name = "SHELL COMMAND", requires = "command", conflicts_with_all = ["percent", "steps"])]
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        promote: Option<String>,
+        /// End the drill unless the promotion has exited and the test passes again within this time
+        #[arg(long, value_name = "DURATION", value_parser = super::parse_duration)]
+        #[arg(default_value = "30s", requires = "promote")]
+        max_pause: Duration,
         #[command(flatten)]
         options: DrillOptions,
     },

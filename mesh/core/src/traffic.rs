@@ -7,6 +7,8 @@ pub mod guard;
 mod judge;
 mod outcomes;
 mod overdue;
+#[doc(hidden)]
+pub mod promotion;
 mod result;
 pub mod sight;
 mod times;

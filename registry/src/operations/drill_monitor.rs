@@ -9,6 +9,7 @@ mod placement;
 mod series;
 mod source;
 mod tally;
+mod users;
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use mesh::{
     rules::drill_effect::exported_with,
     traffic::{
         TrafficCaller,
-        guard::{BASELINE_WINDOWS, DrillGuard, GuardBreach, NO_DATA_TIMEOUT, build_flag_guards},
+        guard::{BASELINE_WINDOWS, DrillGuard, DrillStats, GuardBreach, NO_DATA_TIMEOUT, build_flag_guards},
         verdict::{
             DrillEvidence, EffectEvidence, SUCCEEDED, describe_pinned as name_first_services, find_harm, judge_drill,
         },
@@ -37,7 +38,10 @@ pub(crate) use self::collect::serve_peer_query;
 use self::{
     collect::SharedServices,
     edge_gateway::EdgeGatewayTally,
-    tally::{DrillTally, REPORT_INTERVAL_MS, count_crossed, evacuation_scope, injected_fault, link_cut, since_start},
+    tally::{
+        DrillTally, REPORT_INTERVAL_MS, count_crossed, evacuation_scope, injected_fault, is_paused, link_cut,
+        since_start,
+    },
 };
 use crate::{node::context::NodeContext, store::catalog::CatalogState};
 
@@ -133,13 +137,19 @@ impl DrillMonitor {
         let (outcome, mut verdict) = judge_drill(&DrillEvidence {
             guards: self.guards(),
             baseline: &self.tally.baseline,
-            stats: &self.tally.whole,
+            stats: self.tally.guarded(),
             latest: &self.tally.latest,
             pinned: &list_pinned(run.prediction.as_ref()),
             effect: self.collect_effect_evidence(run),
             streams: self.tally.collect_streams(run),
             unmeasured: missing.find(|missing| missing.is_decisive).map(|missing| missing.text),
         });
+
+        if let Some(resumed) = &self.tally.resumed {
+            let count_failed = |stats: &DrillStats| stats.all.values().map(|it| it.slo_misses(None)).sum::<u64>();
+            let excused = count_failed(&self.tally.whole).saturating_sub(count_failed(resumed));
+            verdict.text += &format!("; not counted: the promotion, during which {excused} requests failed");
+        }
 
         let untested = self.tally.list_untested(run);
         if let (SUCCEEDED, Some(&first)) = (outcome, untested.first()) {
@@ -239,10 +249,13 @@ impl DrillMonitor {
         let heard_at_ms = self.proxies_heard_at_ms.filter(|_| !is_measured).unwrap_or(now_ms);
         self.proxies_heard_at_ms = Some(heard_at_ms);
         let flags = run.spec.as_ref().and_then(|spec| spec.guards.as_ref());
-        if run.ended_at_ms != 0 || flags.is_some_and(|flags| flags.disabled) {
+        if run.ended_at_ms != 0 || is_paused(run) || flags.is_some_and(|flags| flags.disabled) {
             return None;
         }
-        let (stats, elapsed) = ([&self.tally.whole, &self.tally.latest], Duration::from_millis(now_ms));
+        let (stats, elapsed) = (
+            [self.tally.guarded(), &self.tally.latest],
+            Duration::from_millis(now_ms),
+        );
         if let Some(breach) = find_harm(self.guards(), &self.tally.baseline, stats, elapsed) {
             let cause = if breach.guard.is_empty() {
                 "not-served"

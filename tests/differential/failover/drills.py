@@ -2,9 +2,10 @@
 
 import http.client
 import re
+from typing import Any
 
 from differential.checks import eventually, expect
-from differential.failover.site import Replica, Site, list_failed, load, wait_for_more
+from differential.failover.site import Replica, Site, list_failed, load, repeated, wait_for_more
 from differential.mesh import Process, Service, allocate_port, fetch_page
 
 EVACUATE = "evacuate --region eu --force"
@@ -69,6 +70,38 @@ def check_command(site: Site) -> None:
 
     report = site.drill(f"{EVACUATE} --for 9s", "sh", "-c", f"sleep 1; {curl} | grep eu || sleep 600")
     assert "sh did not finish" in report["run"]["verdict"]["text"], report["run"]["verdict"]
+
+
+def check_promotion(site: Site) -> None:
+    """The promotion is a command that makes every replica fail for a while."""
+    site.start()
+    curl = f"curl --fail --silent --noproxy '' --proxy 127.0.0.1:{site.client.outbound} http://pay.shop/[1-3]"
+    runs, pause = site.directory / "promotions", site.directory / "pause"
+    test = ["--", "sh", "-c", f"{curl} && test ! -e {pause}"]
+
+    def promote(flags: str, command: str) -> Any:
+        return site.query("eu", "drill", *f"{EVACUATE} {flags}".split(), "--promote", command, *test)
+
+    def fail_during_pause() -> None:
+        for replica in (*site.home, site.standby):
+            replica.status = 500 if pause.exists() else 200
+
+    with repeated(fail_during_pause, 20):
+        report = promote("--for 15s", f"echo secret >>{runs}; touch {pause}; sleep 2; rm {pause}")
+    expect("outcome", (report["outcome"], report["promotion"]["result"]), ("SUCCEEDED", "succeeded"))
+    assert report["promotion"]["pause_ms"] >= 1900 and report["traffic"]["failed"] >= 5, report
+    assert "secret" not in str(report), report
+    expect("runs of the promotion", runs.read_text(), "secret\n")
+    expect("the stored report", site.drill("report")["promotion"], report["promotion"])
+
+    for flags, command, result, text in (
+        ("--for 60s", "exit 3", "failed", "promotion failed (exit status: 3)"),
+        ("--for 3s", "exec sleep 600 >/dev/null 2>&1", "unfinished", "ended before the promotion was over"),
+        ("--for 60s --max-pause 3s", f"touch {pause}", "succeeded", "--max-pause"),
+    ):
+        report = promote(flags, command)
+        expect(command, (report["outcome"], report["promotion"]), ("FAILED", {"result": result, "pause_ms": None}))
+        assert text in report["cause"]["measured"], report["cause"]
 
 
 def check_shared_gateway_address(site: Site) -> None:

@@ -11,6 +11,7 @@ from differential.mesh import require_tools
 GROUPS: Groups[Site] = {
     "default": {
         "command": drills.check_command,
+        "promotion": drills.check_promotion,
         "ingress": edge.check_ingress_drill,
         "egress": edge.check_egress_drill,
         "hung-gateway": routing.check_hung_gateway,

@@ -8,6 +8,7 @@ mod follow;
 pub(crate) mod html;
 mod leased;
 mod lists;
+mod promotion;
 mod report;
 mod start;
 mod summary;

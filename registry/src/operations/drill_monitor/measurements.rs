@@ -155,7 +155,7 @@ impl DrillMonitor {
         let unserved = find_unserved(
             self.guards(),
             &self.tally.baseline,
-            &self.tally.whole,
+            self.tally.guarded(),
             &self.tally.latest,
         );
         for breach in unserved.values().chain(&self.breach) {
@@ -234,7 +234,7 @@ impl DrillMonitor {
 
     /// Breached guards come first.
     fn list_guard_states(&self, has_ended: bool) -> Vec<pb::DrillGuardStatus> {
-        let (baseline, stats) = (&self.tally.baseline, &self.tally.whole);
+        let (baseline, stats) = (&self.tally.baseline, self.tally.guarded());
         // The verdict counts a few misses that would not have ended the drill.
         let unserved = has_ended.then(|| find_unserved(self.guards(), baseline, stats, &self.tally.latest));
         let describe = |guard: &DrillGuard| {

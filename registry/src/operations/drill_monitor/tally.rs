@@ -11,6 +11,7 @@ use mesh::{
     traffic::{
         RequestStats,
         guard::{BASELINE_WINDOWS, DrillStats, FaultTargetStats, RECENT_WINDOW, REQUESTS_MIN, StatsByService},
+        promotion::PromotionProgress,
         verdict::{EvacuationStep, StreamEvidence, TRANSITION},
     },
 };
@@ -24,6 +25,7 @@ use super::{
     placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares},
     series::DrillSeries,
     source::{SourceCounters, UNLISTED},
+    users::is_public_dns,
 };
 use crate::measurements::observe::counts::CalleeCounts;
 
@@ -48,7 +50,7 @@ pub(super) struct RegionTally {
     /// The load of its services at the start.
     pub(super) loads: BTreeMap<String, ServiceLoad>,
     pub(super) has_loads: bool,
-    shares: RegionShares,
+    pub(super) shares: RegionShares,
 }
 
 #[derive(Default)]
@@ -71,6 +73,8 @@ pub(super) struct DrillTally {
     recent: VecDeque<(u64, CalleeCounts, PlacementByService)>,
     /// The requests to the target of a fault since this node began to measure.
     fault: FaultTargetStats,
+    /// The requests since the pause of a promotion. A leader that did not see the pause excuses nothing.
+    after_pause: Option<CalleeCounts>,
     // The remaining fields are sums of the above; see `summarize`.
     pub(super) baseline: Vec<StatsByService>,
     pub(super) totals: CalleeCounts,
@@ -78,6 +82,8 @@ pub(super) struct DrillTally {
     pub(super) evacuation: Vec<EvacuationStep>,
     pub(super) whole: DrillStats,
     pub(super) latest: DrillStats,
+    /// The part of `whole` after the pause of a promotion.
+    pub(super) resumed: Option<DrillStats>,
 }
 
 pub(super) fn evacuation_scope(run: &pb::DrillRun) -> Option<&pb::EndpointScope> {
@@ -90,6 +96,11 @@ pub(super) fn link_cut(run: &pb::DrillRun) -> Option<&pb::LinkCut> {
 
 pub(super) fn injected_fault(run: &pb::DrillRun) -> Option<&pb::FaultInjection> {
     run.spec.as_ref()?.fault.as_ref()
+}
+
+/// Whether a promotion has begun, and the operator's test is not stable yet. The client limits that time.
+pub(super) fn is_paused(run: &pb::DrillRun) -> bool {
+    PromotionProgress::from_run(run).is_some_and(|it| it.pause_ms.is_none())
 }
 
 pub(super) fn since_start(run: &pb::DrillRun, at_ms: i64) -> u64 {
@@ -147,6 +158,11 @@ impl DrillTally {
         }
     }
 
+    /// The requests that the guards and the verdict apply to.
+    pub(super) fn guarded(&self) -> &DrillStats {
+        self.resumed.as_ref().unwrap_or(&self.whole)
+    }
+
     pub(super) fn iter_sources(&self) -> impl Iterator<Item = (&str, &SourceCounters)> {
         let regions = self.regions.iter();
         regions.flat_map(|(name, region)| region.sources.values().map(move |source| (name.as_str(), source)))
@@ -178,6 +194,11 @@ impl DrillTally {
             for report in answer.reports.iter().take(SOURCES_MAX) {
                 self.add_report(run, name, report);
             }
+        }
+        if is_paused(run) {
+            self.after_pause = (run.ended_at_ms == 0).then(CalleeCounts::new);
+            // The old primary takes connections until it is demoted.
+            self.steps.retain(|_| run.ended_at_ms != 0);
         }
         self.summarize(run);
         if run.ended_at_ms == 0 {
@@ -211,13 +232,20 @@ impl DrillTally {
         if was_restored {
             return;
         }
+        if let Some(counts) = &mut self.after_pause {
+            merge_counts(counts, &new.traffic);
+        }
         let mut placed = PlacementByService::new();
         if let Some(scope) = evacuation_scope(run) {
             let step = step_at(run, earliest_ms);
+            let (region, with_users) = (
+                &self.regions[name],
+                self.add_arrived_users(scope, name, step_percents(run)[step]),
+            );
             let context = PlacementContext {
                 scope,
                 reporter: name,
-                baseline: &region.shares,
+                baseline: with_users.as_ref().unwrap_or(&region.shares),
                 scoped: &self.scoped,
                 untagged: &region.sources[&report.source].untagged,
                 percent: step_percents(run)[step],
@@ -266,11 +294,12 @@ impl DrillTally {
         let window_ms = RECENT_WINDOW.as_millis() as u64;
         self.recent.retain(|(at_ms, ..)| at_ms + window_ms > horizon_ms);
         let (mut totals, mut latest) = (CalleeCounts::new(), CalleeCounts::new());
+        let mut waiting = CalleeCounts::new();
         let mut baseline = vec![StatsByService::new(); BASELINE_WINDOWS.len()];
         for (_, source) in self.iter_sources() {
             merge_counts(&mut totals, &source.total.traffic);
             if source.heard_at_ms + SILENCE_MS >= horizon_ms {
-                merge_counts(&mut totals, &source.waiting);
+                merge_counts(&mut waiting, &source.waiting);
             }
             // If a source returned after the end, its last requests are unknown, and its gauge would look like a stall.
             if source.heard_at_ms >= now_ms.min(horizon_ms) && source.returned_at_ms <= horizon_ms {
@@ -285,6 +314,12 @@ impl DrillTally {
         for (_, counts, _) in &self.recent {
             merge_counts(&mut latest, counts);
         }
+        merge_counts(&mut totals, &waiting);
+        self.resumed = self.after_pause.clone().map(|mut counts| {
+            merge_counts(&mut counts, &waiting);
+            fail_unusual_client_errors(&mut counts, &baseline);
+            group_by_service(run, &counts, &self.fault)
+        });
         fail_unusual_client_errors(&mut totals, &baseline);
         fail_unusual_client_errors(&mut latest, &baseline);
 
@@ -345,7 +380,7 @@ impl DrillTally {
         };
         let evacuated = self.scoped.iter().map(String::as_str);
         evacuated
-            .filter(|service| !pinned.contains(service) && !is_tested(service))
+            .filter(|service| !pinned.contains(service) && !is_public_dns(service) && !is_tested(service))
             .collect()
     }
 

@@ -141,6 +141,54 @@ fn evacuation_is_judged_by_the_share_that_left_the_region() {
 }
 
 #[test]
+fn only_the_pause_of_a_promotion_is_excused() {
+    use mesh::traffic::promotion::{STARTED, describe_resumption};
+
+    for (resumes, failed_later, expected) in [
+        (true, 0, "SUCCEEDED"),
+        (true, 50, "FAILED not-served"),
+        (false, 0, "FAILED not-served"),
+    ] {
+        let mut drill = TestDrill::new(10, &[]);
+        let build_event = |text| pb::DrillEvent { at_ms: 0, text };
+        drill.run.timeline.push(build_event(STARTED.to_owned()));
+        for failed in [100, 100, 0, 0, 0] {
+            assert_eq!(drill.poll_own(vec![build_traffic("us", 100, failed)]), None);
+        }
+        let resumption = resumes.then(|| build_event(describe_resumption(Duration::from_secs(2))));
+        drill.run.timeline.extend(resumption);
+        for _ in 0..5 {
+            let breach = drill.poll_own(vec![build_traffic("us", 100, failed_later)]);
+            assert_eq!(breach.is_some(), failed_later > 0);
+        }
+        drill.end();
+        drill.poll_own(Vec::new());
+        let (outcome, verdict) = drill.monitor.verdict(&drill.run);
+        assert_eq!(format!("{outcome} {}", verdict.cause).trim(), expected);
+        assert_eq!(verdict.text.contains("during which 200 requests failed"), resumes);
+    }
+}
+
+#[test]
+fn users_that_public_dns_sends_to_another_region_count_as_moved() {
+    // Each region served 100 requests a second before.
+    for (has_dns, requests, expected) in [
+        (true, 200, "SUCCEEDED"),
+        (true, 110, "INCONCLUSIVE no-traffic"),
+        (false, 200, "INCONCLUSIVE no-traffic"),
+    ] {
+        let mut drill = TestDrill::new(10, &[]);
+        let service = has_dns.then(|| "public-isthmus-dns.shop".to_owned());
+        drill.monitor.tally.scoped.extend(service);
+        for _ in 0..10 {
+            let peer = build_report(2, vec![build_traffic("us", requests, 0)]);
+            drill.poll(vec![("eu", build_report(1, Vec::new())), ("us", peer)]);
+        }
+        assert_eq!(drill.end(), expected);
+    }
+}
+
+#[test]
 fn each_step_is_judged_by_its_own_requests() {
     for (first, second, expected) in [(50, 100, "SUCCEEDED"), (50, 50, "FAILED not-moved")] {
         let mut drill = TestDrill::new(20, &[50, 100]);

@@ -1,18 +1,19 @@
 //! Runs the operator's own test or load beside a drill, and lets its exit status judge the drill.
 
-use std::{io, process::Stdio, time::Duration};
+use std::{ffi::OsStr, io, process::Stdio, time::Duration};
 
 use mesh::{runtime::clock, traffic::verdict::FAILED};
 use proto::admin::v1 as pb;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
     process::{Child, Command},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, sleep_until, timeout, timeout_at},
 };
 
 use super::{
     build_verdict,
     follow::{DrillSource, ReconnectingRegistry},
+    promotion::DrillPromotion,
     set_verdict,
 };
 use crate::{
@@ -38,6 +39,8 @@ pub(super) struct DrillJudgeCommand<'a> {
     started: Instant,
     longest_pass: Option<Duration>,
     passes: u64,
+    /// Only runs during a promotion may fail.
+    failures: u64,
 }
 
 impl<'a> DrillJudgeCommand<'a> {
@@ -53,6 +56,7 @@ impl<'a> DrillJudgeCommand<'a> {
             started: clock::now(),
             longest_pass: None,
             passes: 0,
+            failures: 0,
         };
         if let Ok(failure) = timeout(BASELINE_TIME, command.repeat_until_failure()).await {
             return Err(CliError::failed(failure).with_hint("the command must pass without a drill"));
@@ -66,17 +70,18 @@ impl<'a> DrillJudgeCommand<'a> {
         mut self,
         registry: &ReconnectingRegistry<'_>,
         length: Duration,
+        promotion: Option<DrillPromotion<'_>>,
         following: impl Future<Output = CliResult<pb::DrillRun>>,
     ) -> CliResult<pb::DrillRun> {
         let mut failure = None;
         let judging = async {
-            failure = timeout(length, self.repeat_until_failure())
-                .await
-                .ok()
-                .or_else(|| self.find_hang_at_end());
+            failure = self.find_failure(registry, clock::now() + length, promotion).await;
             let text = failure.clone().unwrap_or_else(|| match self.passes {
                 0 => format!("{} ran throughout, so it gave no exit status", self.program),
-                passes => format!("{} passed {passes} of {passes} finished runs", self.program),
+                passes => {
+                    let runs = passes + self.failures;
+                    format!("{} passed {passes} of {runs} finished runs", self.program)
+                }
             });
             drop(self);
             if registry.report_command(text, failure.is_some()).await.is_err() && failure.is_some() {
@@ -98,6 +103,30 @@ impl<'a> DrillJudgeCommand<'a> {
             set_verdict(&mut run, FAILED, build_verdict("command", text));
         }
         Ok(run)
+    }
+
+    async fn find_failure(
+        &mut self,
+        registry: &ReconnectingRegistry<'_>,
+        end: Instant,
+        promotion: Option<DrillPromotion<'_>>,
+    ) -> Option<String> {
+        if let Some(promotion) = promotion {
+            let run_test = async || {
+                let has_passed = self.run_once().await.is_ok_and(|status| status.success());
+                self.passes += u64::from(has_passed);
+                self.failures += u64::from(!has_passed);
+                has_passed
+            };
+            let record = async |text| registry.report_command(text, false).await;
+            match timeout_at(end, Box::pin(promotion.run(run_test, record))).await {
+                Ok(Ok(())) => {}
+                Ok(Err(failure)) => return Some(failure),
+                Err(_) => return Some("the drill ended before the promotion was over and the test stable".to_owned()),
+            }
+        }
+        let failure = timeout_at(end, self.repeat_until_failure()).await;
+        failure.ok().or_else(|| self.find_hang_at_end())
     }
 
     fn find_hang_at_end(&self) -> Option<String> {
@@ -131,20 +160,20 @@ impl<'a> DrillJudgeCommand<'a> {
             idle => {
                 sleep_until(self.started + START_INTERVAL).await;
                 self.started = clock::now();
-                let mut command = Command::new(self.program);
-                // Standard output is for the report. In its own group, Ctrl-C does not make the command fail.
-                command
-                    .args(self.arguments)
-                    .stdin(Stdio::null())
-                    .stdout(io::stderr())
-                    .process_group(0);
-                idle.insert(command.spawn()?)
+                idle.insert(spawn_command(self.program, self.arguments)?)
             }
         };
         let status = child.wait().await;
         self.running = None;
         status
     }
+}
+
+/// Standard output is for the report. In its own group, Ctrl-C does not make the command fail.
+pub(super) fn spawn_command(program: &str, arguments: &[impl AsRef<OsStr>]) -> io::Result<Child> {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).stdout(io::stderr());
+    command.process_group(0).spawn()
 }
 
 impl Drop for DrillJudgeCommand<'_> {

@@ -6,7 +6,7 @@ use mesh::{
     route::what_if::list_pinned,
     rules::drill::describe_drill,
     runtime::clock,
-    traffic::{FailureClass, count_failed, count_total, verdict::describe_pinned},
+    traffic::{FailureClass, count_failed, count_total, promotion::PromotionProgress, verdict::describe_pinned},
 };
 use proto::admin::v1 as pb;
 
@@ -92,6 +92,12 @@ fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
     }
     if spec.guards.is_some_and(|guards| guards.disabled) {
         facts.push(("guards", "disabled".to_owned()));
+    }
+    if let Some(PromotionProgress { result, pause_ms }) = PromotionProgress::from_run(run) {
+        let pause = pause_ms.map_or("unknown: the test was not seen to pass steadily".to_owned(), |ms| {
+            format!("{} (longest time between two passes of the test)", format_millis(ms))
+        });
+        facts.extend([("promotion", result.to_owned()), ("pause", pause)]);
     }
     if let Some(measured) = &run.measurements {
         if let Some(evacuation) = &spec.evacuate {

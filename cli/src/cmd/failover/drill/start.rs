@@ -12,6 +12,7 @@ use super::{
     follow::{FollowRole, ReconnectingRegistry, follow_drill},
     leased::{self, LeasedDrill},
     print_report,
+    promotion::DrillPromotion,
     summary::DrillSummary,
     try_start_run,
 };
@@ -25,6 +26,14 @@ use crate::{
 };
 
 pub(super) async fn start_drill(context: &CommandContext, client: RegistryAdminClient, kind: DrillKind) -> CliResult {
+    let promote = match &kind {
+        DrillKind::Evacuate { promote, max_pause, .. } => promote.clone().zip(Some(*max_pause)),
+        _ => None,
+    };
+    let promotion = promote.as_ref().map(|(command, pause_max)| DrillPromotion {
+        command,
+        pause_max: *pause_max,
+    });
     let (spec, options) = build_spec(kind);
     if options.dry_run {
         return dry_run::predict_drill(context, &client, spec).await;
@@ -51,7 +60,8 @@ pub(super) async fn start_drill(context: &CommandContext, client: RegistryAdminC
             let following = Box::pin(follow_drill(&registry, run, FollowRole::Owner, &stop));
             let run = match command {
                 Some(command) => {
-                    Box::pin(command.judge(&registry, Duration::from_secs(spec.for_seconds), following)).await?
+                    let length = Duration::from_secs(spec.for_seconds);
+                    Box::pin(command.judge(&registry, length, promotion, following)).await?
                 }
                 None => following.await?,
             };
@@ -108,6 +118,7 @@ fn build_spec(kind: DrillKind) -> (pb::DrillSpec, DrillOptions) {
             steps,
             drain,
             options,
+            ..
         } => {
             let scope = Some(scope.into());
             let steps = if steps.is_empty() { vec![percent] } else { steps };
@@ -190,6 +201,10 @@ mod tests {
             "evacuate --region eu --percent 20 --steps 10,100",
             "evacuate --region eu --steps 0,100",
             "cut-link us --no-guards --min-success 99",
+            "evacuate --region eu --promote true",
+            "evacuate --region eu --promote= -- true",
+            "evacuate --region eu --promote true --percent 20 -- true",
+            "evacuate --region eu --max-pause 5s -- true",
             "fault pay.shop",
             "fault pay.shop --delay 1s --status 503",
         ] {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh::traffic::{count_failed, count_total};
+use mesh::traffic::{count_failed, count_total, promotion::PromotionProgress};
 use proto::admin::v1 as pb;
 use serde::Serialize;
 
@@ -19,6 +19,8 @@ pub(super) struct DrillSummary<'a> {
     /// `None` if the registry reported no measurements.
     #[serde(skip_serializing_if = "Option::is_none")]
     traffic: Option<TrafficTotals>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    promotion: Option<PromotionProgress>,
     #[serde(skip_serializing_if = "Option::is_none")]
     run: Option<&'a pb::DrillRun>,
 }
@@ -59,6 +61,7 @@ impl<'a> DrillSummary<'a> {
             cause: verdict.map(OutcomeCause::new),
             held_ms: measure_held_ms(run),
             traffic: run.measurements.as_ref().map(TrafficTotals::new),
+            promotion: PromotionProgress::from_run(run),
             run: Some(run),
         }
     }
