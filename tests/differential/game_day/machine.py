@@ -13,7 +13,7 @@ from differential.game_day.inventory import INTERNET, NETWORKS, PUBLIC_PORTS, Ho
 from differential.mesh import SetupError, run_program
 from differential.recovery.fleet import find_libfaketime
 
-USERS = {"root": 0, "isthmus": 901, "app": 902, "postgres": 903, "haproxy": 904}
+USERS = {"root": 0, "isthmus": 901, "app": 902, "postgres": 903, "haproxy": 904, "etcd": 905, "redis": 906}
 ROUTER_ADDRESS = "192.0.2.254"
 DISK, DISK_SIZE = "/var/lib/isthmus", "20g"
 

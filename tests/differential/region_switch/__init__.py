@@ -1,0 +1,1 @@
+"""The guide "Switch regions with users and database", and single-active services beside HAProxy."""
