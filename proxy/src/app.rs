@@ -212,7 +212,7 @@ async fn start_components(
     let consul = consul.map(|consul| consul.serve(&settings, &addresses));
     let reported = Arc::clone(&settings);
     let report = move |state, results| reported.set_local_state(state, results);
-    register::spawn_state_reporter(report, health, drains, shutdown.clone(), &tasks);
+    register::spawn_state_reporter(report, health.clone(), drains, shutdown.clone(), &tasks);
     tasks.spawn_until_shutdown("roles", ExitPolicy::StopProcess, Arc::clone(&settings).follow_roles());
     let followed = Arc::clone(&settings);
     let registration = async move { followed.watch_registration().await };
@@ -231,6 +231,7 @@ async fn start_components(
         .merge(pages::build_reload_route(Arc::clone(&reload), Arc::clone(&settings)));
     pages.serve(routes, &tasks);
 
+    probe::require_checks_for_takeover(health);
     let (readiness, health) = (ready.clone(), healthy.clone());
     let pending = move || {
         let unhealthy = (!*health.borrow()).then_some("the application's health checks");

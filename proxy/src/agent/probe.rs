@@ -19,7 +19,9 @@ use tokio::{net::TcpStream, process::Command};
 pub use crate::config::health_check::{HealthCheckConfig, HealthCheckKind};
 use crate::{client, http::grpc};
 pub(crate) use forwarded::build_probe_routes;
-pub(crate) use services::{CheckResult, CheckResults, WorkloadHealth, spawn_health_checks};
+pub(crate) use services::{
+    CheckResult, CheckResults, WorkloadHealth, require_checks_for_takeover, spawn_health_checks,
+};
 
 #[doc(hidden)]
 pub use crate::compat::agent_probe::*;

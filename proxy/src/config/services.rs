@@ -143,12 +143,11 @@ pub(super) fn check_single_active(
 ) {
     for name in names.split('.') {
         let ports = || services.iter().filter(|it| it.name.name() == name);
-        let is_blind = |it: &LocalService| matches!(it.health.question, HealthCheckKind::None | HealthCheckKind::Tcp);
         let problem = match ports().next() {
             None if may_gain_services => continue,
             None => "which is not the name of a [[service]]; write names without the namespace, joined by dots",
             Some(first) if first.publishes_not_ready => "which sets publish_not_ready; remove one of the two",
-            Some(_) if ports().all(is_blind) => {
+            Some(_) if ports().all(|it| is_blind_to_role(&it.health.question)) => {
                 "whose health check passes on a standby too; give it one of kind http, grpc or exec that tests the role"
             }
             Some(_) => continue,
@@ -157,6 +156,13 @@ pub(super) fn check_single_active(
             "workload.labels",
             format!("{SINGLE_ACTIVE_LABEL} names {name:?}, {problem}"),
         );
+    }
+}
+
+fn is_blind_to_role(check: &HealthCheckKind) -> bool {
+    match check {
+        HealthCheckKind::All(checks) => checks.iter().all(|(check, _)| is_blind_to_role(check)),
+        check => matches!(check, HealthCheckKind::None | HealthCheckKind::Tcp),
     }
 }
 

@@ -33,7 +33,7 @@ use super::{
     deliver::InboundHandler,
     plain, pod_port,
     settings::{InboundService, ServedPort},
-    tunnel::{TunnelRequest, refuse_tunnel, serve_tunnel},
+    tunnel::{TunnelRequest, is_called_by_name, refuse_tunnel, serve_tunnel},
 };
 use crate::{
     http::{
@@ -156,7 +156,13 @@ async fn serve_inbound_connection(
     let (_permit, admitted) = match admission.and_then(with_permit) {
         Ok(admitted) => admitted,
         Err(denied) => {
-            let error = denied.into();
+            let error = match denied {
+                // The proxy of another endpoint must learn of a block, although it may not call the service.
+                AdmissionError::NotAllowed(_, service) if shared.service_gate.is_blocked(&service) => {
+                    InboundConnectionError::Blocked
+                }
+                denied => denied.into(),
+            };
             // A refused client stays evictable, so it cannot hold slots beyond its limit.
             tokio::select! {
                 () = refuse_tunnel(&mut stream, &error) => {}
@@ -189,7 +195,8 @@ async fn serve_admitted_connection(
         if admitted.port.protocol.is_http() {
             let replaced = wait_until_reconfigured(Arc::clone(shared), declared, admitted.port.clone());
             let caller = InboundHandler::new(local, &service, &admitted.port, origin, edge);
-            let inactive = std::pin::pin!(shared.service_gate.wait_until_inactive(Some(&service)));
+            let called = Some(&service).filter(|_| is_called_by_name(shared, &stream));
+            let inactive = std::pin::pin!(shared.service_gate.wait_until_inactive(called));
             return tokio::select! {
                 biased; // no request reaches an endpoint that is not active
                 () = RarelyReady::new(inactive) => Err(InboundConnectionError::Blocked),

@@ -67,6 +67,11 @@ enum TunnelBackend<'a> {
     Builtin(&'a dyn BuiltinService),
 }
 
+/// A client that calls a pod by its address negotiates no protocol, and reaches it whatever the state of its services.
+pub(super) fn is_called_by_name(shared: &InboundState, stream: &TlsStream<ReadAheadSocket>) -> bool {
+    shared.settings.pod_address.is_none() || stream.get_ref().1.alpn_protocol().is_some()
+}
+
 pub(super) async fn serve_tunnel(
     shared: &InboundState,
     mut stream: TlsStream<ReadAheadSocket>,
@@ -77,9 +82,7 @@ pub(super) async fn serve_tunnel(
     let (settings, TunnelRequest { caller, origin, .. }) = (&shared.settings, request);
     let is_limited = request.fallback.is_some() && settings.adaptive_concurrency && !shared.capacity.is_declared();
     let gate = is_limited.then(|| Arc::clone(shared.gates.lock().entry(origin.to).or_default()));
-    // A client that calls a pod by its address offers no ALPN, and reaches it whatever the state of its services.
-    let is_by_name = settings.pod_address.is_none() || stream.get_ref().1.alpn_protocol() == Some(ALPN_TUNNEL[0]);
-    let called = request.service.filter(|_| is_by_name);
+    let called = request.service.filter(|_| is_called_by_name(shared, &stream));
     let is_blocked = || called.is_some_and(|service| shared.service_gate.is_blocked(service));
     let connected = connect_application(shared, request, gate.as_deref(), is_blocked).await;
     if !matches!(
@@ -167,7 +170,11 @@ async fn connect_application<'a>(
         fallback,
     } = request;
     let authorized = shared.authorizer.authorize_connection(origin).await;
-    authorized.map_err(|because| AdmissionError::Policy(caller.clone(), because))?;
+    // The proxy of another endpoint must learn of a block, although it may not call the service.
+    authorized.map_err(|because| match is_blocked() {
+        true => InboundConnectionError::Blocked,
+        false => AdmissionError::Policy(caller.clone(), because).into(),
+    })?;
     if shared.faults.is_active()
         && let Some(service) = service
         && shared.faults.apply_to_connection(service).await

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::agent::probe::CheckResult;
 
-/// How long the active endpoint must be silent before one that was not seen to recover takes over. After a partition, the
-/// catalog can arrive before the data path works.
+/// How long the active endpoint must be silent before a possibly stale one takes over. After a partition, the catalog can
+/// arrive before the data path works.
 const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,8 +32,10 @@ pub(super) struct ActiveClaim {
     pub(super) term: u64,
     /// Remembered, because an endpoint that loses its lease may return with its term.
     highest_rival: u64,
-    /// How the check last failed, unless this endpoint has been active since.
+    /// How the check last failed, unless this endpoint has been active or its rival has answered since.
     failure: CheckResult,
+    /// Since the check last failed.
+    was_active: bool,
     silent_since: Option<Duration>,
 }
 
@@ -53,7 +55,7 @@ impl ActiveClaim {
             }
             CheckResult::Unknown => EndpointRole::Standby,
             CheckResult::Failing | CheckResult::Standby => {
-                self.failure = result;
+                (self.failure, self.was_active) = (result, false);
                 EndpointRole::Standby
             }
         };
@@ -62,18 +64,25 @@ impl ActiveClaim {
         }
     }
 
-    /// Takes over from an active endpoint that does not answer, whose last state may stay in the view for good.
-    pub(super) fn record_probe(&mut self, answers: bool, now: Duration) {
-        if answers || self.role != EndpointRole::Superseded {
-            self.silent_since = None;
-        } else if now >= *self.silent_since.get_or_insert(now) + SILENCE_MIN || self.failure == CheckResult::Failing {
+    /// Takes over from an active endpoint that does not answer, whose last state may stay in the view for good. That state
+    /// `is_outdated` if its region is disconnected. Without that, two writers that cannot reach each other would take turns.
+    pub(super) fn record_probe(&mut self, answers: bool, is_outdated: bool, now: Duration) {
+        if self.role != EndpointRole::Superseded {
+            return;
+        }
+        if answers {
+            (self.silent_since, self.failure) = (None, CheckResult::Unknown);
+            return;
+        }
+        let is_long = now >= *self.silent_since.get_or_insert(now) + SILENCE_MIN;
+        if is_long && (is_outdated || !self.was_active) || is_outdated && self.failure == CheckResult::Failing {
             self.take_next_term();
         }
     }
 
     fn take_next_term(&mut self) {
         self.term = self.term.max(self.highest_rival.saturating_add(1));
-        self.failure = CheckResult::Unknown;
+        (self.failure, self.was_active) = (CheckResult::Unknown, true);
     }
 }
 
@@ -100,26 +109,32 @@ mod tests {
         assert_eq!((claim.role, claim.term), (EndpointRole::Active, 5));
     }
 
-    #[test]
-    fn a_restarted_primary_takes_over_only_if_the_active_endpoint_is_silent() {
-        let mut claim = claim_after(&[CheckResult::Standby, CheckResult::Failing, CheckResult::Passing], 4);
-        claim.record_probe(true, Duration::ZERO);
-        assert_eq!((claim.role, claim.term), (EndpointRole::Superseded, 0));
-        claim.record_probe(false, Duration::ZERO);
+    /// Each probe is whether the rival answers, whether its state is outdated, and the second.
+    fn term_after_probes(mut claim: ActiveClaim, probes: &[(bool, bool, u64)]) -> u64 {
         claim.update(CheckResult::Passing, passing_rival(4));
-        assert_eq!((claim.role, claim.term), (EndpointRole::Active, 5));
+        for (answers, is_outdated, second) in probes {
+            claim.record_probe(*answers, *is_outdated, Duration::from_secs(*second));
+        }
+        claim.term
     }
 
     #[test]
-    fn a_superseded_primary_does_not_take_its_clients_back_after_a_short_silence() {
-        let mut claim = claim_after(&[CheckResult::Standby, CheckResult::Passing], 1);
-        claim.update(CheckResult::Passing, passing_rival(3));
-        for (answers, seconds) in [(false, 0), (false, 9), (true, 10), (false, 11), (false, 20)] {
-            claim.record_probe(answers, Duration::from_secs(seconds));
-            assert_eq!(claim.term, 2);
-        }
-        claim.record_probe(false, Duration::from_secs(21));
-        assert_eq!(claim.term, 4);
+    fn a_restarted_primary_takes_over_only_from_a_dark_region_or_after_a_long_silence() {
+        let term =
+            |probes: &[_]| term_after_probes(claim_after(&[CheckResult::Standby, CheckResult::Failing], 4), probes);
+        assert_eq!(term(&[(false, true, 0)]), 5);
+        assert_eq!(term(&[(true, false, 0), (false, true, 1)]), 0);
+        assert_eq!(term(&[(false, false, 0), (false, false, 9)]), 0);
+        assert_eq!(term(&[(false, false, 0), (false, false, 10)]), 5);
+    }
+
+    #[test]
+    fn a_superseded_primary_takes_its_clients_back_only_from_a_region_that_stays_dark() {
+        let term =
+            |probes: &[_]| term_after_probes(claim_after(&[CheckResult::Standby, CheckResult::Passing], 1), probes);
+        assert_eq!(term(&[(false, false, 0), (false, false, 60)]), 2);
+        assert_eq!(term(&[(false, true, 0), (true, true, 9), (false, true, 10)]), 2);
+        assert_eq!(term(&[(false, true, 0), (false, true, 10)]), 5);
     }
 
     #[test]

@@ -122,11 +122,11 @@ impl LiveConfig {
                 {
                     continue;
                 }
-                let answers = self.probe_active_endpoint(&view, name).await;
+                let (answers, is_outdated) = self.probe_active_endpoint(&view, name).await;
                 let mut state = self.state.lock();
                 let before = state.term_labels();
                 if let Some(claim) = state.claims.get_mut(name) {
-                    claim.record_probe(answers, started.elapsed());
+                    claim.record_probe(answers, is_outdated, started.elapsed());
                 }
                 self.review_roles(&mut state);
                 if before != state.term_labels() {
@@ -140,14 +140,18 @@ impl LiveConfig {
         }
     }
 
-    async fn probe_active_endpoint(&self, view: &View, name: &ServiceName) -> bool {
+    /// Returns whether it answers, and whether its state in the view may be outdated.
+    async fn probe_active_endpoint(&self, view: &View, name: &ServiceName) -> (bool, bool) {
         let active = view.service(name).and_then(|(_, entry)| entry.active_endpoint());
         let Some((active, port)) = active.and_then(|it| Some((it, *it.ports.first()?))) else {
-            return true;
+            return (true, false);
         };
-        let round_trip = view.region_status(&active.locality.region).and_then(|it| it.round_trip);
+        let region = &active.locality.region;
+        let peer = view.region_status(region).filter(|_| Some(region) != view.region());
+        let round_trip = peer.and_then(|it| it.round_trip);
         let limit = PROBE_TIME + round_trip.unwrap_or_default() * PROBE_ROUND_TRIPS;
         let probe = Box::pin(self.targets.outbound.probe_active_endpoint(name, port));
-        tokio::time::timeout(limit, probe).await.unwrap_or(false)
+        let answers = tokio::time::timeout(limit, probe).await.unwrap_or(false);
+        (answers, active.unverified || peer.is_some_and(|it| !it.connected))
     }
 }

@@ -100,11 +100,11 @@ def check_dark_region(site: Site, has_standby_restarted: bool) -> None:
     pooled = Session(client)
     expect("before", pooled.write(), "eu")
     with frozen(eu.registry, eu.gateway, site.eu.proxy):
-        dialing = Session(client)
         if has_standby_restarted:
             site.us.stop()
             eventually("the failed check", lambda: "refused" in site.us.proxy.log.read_text())
             site.us = Database("us", is_primary=True, port=site.us.port)
+        dialing = Session(client)
         site.us.is_primary, promoted_at = True, time.monotonic()
         expect("the pooled session", pooled.read(), "closed")
         expect("a session that was connecting", dialing.write(), "us")
@@ -143,6 +143,8 @@ def check_configuration(site: Site) -> None:
     site.start_region("eu")
     for name, problem in (("typo", "not the name of a [[service]]"), ("member", "passes on a standby too")):
         expect_refusal(partial(site.add_database, "eu", True, dict.fromkeys(LABEL, name)), problem)
+    only_port = '[[service]]\nname = "db"\nport = 1\napp = "127.0.0.1:1"\nhealth = { port = 2 }'
+    expect_refusal(lambda: site.start_proxy("eu", "db", "shop", labels=LABEL, extra_toml=only_port), "on a standby too")
     manager = Database("manager", is_primary=True)
     site.add_database("eu", False, LABEL, health=f", port = {manager.port}")
     eventually("a check on another port", lambda: [it["reason"] for it in site.why("eu")["candidates"]], ["active"])

@@ -8,7 +8,10 @@ use futures_util::future::join_all;
 use mesh::{
     model::ServiceName,
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, TaskSupervisor, clock, handover::HANDOVER},
+    runtime::{
+        ExitPolicy, TaskSupervisor, clock,
+        handover::{HANDOVER, add_takeover_conditions},
+    },
 };
 use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
@@ -91,6 +94,15 @@ pub(crate) fn spawn_health_checks(
     (receiver, details)
 }
 
+/// Makes a hot restart wait for each service that passes in the old process, even if another one fails there.
+pub(crate) fn require_checks_for_takeover(health: watch::Receiver<WorkloadHealth>) {
+    add_takeover_conditions(move || {
+        let health = health.borrow();
+        let unmet = health.services.iter().filter(|(_, it)| **it != CheckResult::Passing);
+        unmet.map(|(name, _)| format!("the health check of {name}")).collect()
+    });
+}
+
 fn service_health_key(service: &LocalService) -> (ServiceName, u16) {
     (service.name.clone(), service.port)
 }
@@ -108,6 +120,12 @@ fn initial_health_states(services: &[LocalService], before: &ServiceHealthStates
     let state = |service: &LocalService| {
         let old = before.get(&service_health_key(service));
         let was_healthy = old.map_or(joins_healthy, |old| old.is_healthy);
+        let find_other_port = || {
+            before
+                .iter()
+                .find(|((name, _), _)| *name == service.name)
+                .map(|(_, it)| it)
+        };
         let is_unchecked = service.health.question == HealthCheckKind::None;
         let health = ServiceHealthState {
             is_healthy: service.health.reported.unwrap_or(is_unchecked || was_healthy),
@@ -115,7 +133,8 @@ fn initial_health_states(services: &[LocalService], before: &ServiceHealthStates
             result: match service.health.reported.or(is_unchecked.then_some(true)) {
                 Some(true) => CheckResult::Passing,
                 Some(false) => CheckResult::Failing,
-                None => old.map(|old| old.result).unwrap_or_default(),
+                // A port that a reload adds does not take its service out before its first check.
+                None => old.or_else(find_other_port).map(|old| old.result).unwrap_or_default(),
             },
         };
         (service_health_key(service), health)
@@ -214,6 +233,7 @@ impl WorkloadHealthChecker {
                 (Err(_), Some(false)) => CheckResult::Failing,
                 _ => before,
             };
+            has_started |= verdict == CheckResult::Standby;
             if changed || verdict != before {
                 gauge.set(f64::from(u8::from(result.is_ok())));
                 self.update_states(|states| {
