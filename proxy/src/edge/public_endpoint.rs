@@ -1,6 +1,6 @@
 //! Keeps the registration of an ingress with a public address current: public DNS reads its host names and its state.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use mesh::{
     edge::{CompiledGateway, PUBLIC_SERVICE_PORT, build_host_labels},
@@ -19,6 +19,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Makes the ingress an endpoint of `service`.
 pub(super) fn add_public_service(registration: &mut LeaseHolder, service: &ServiceName) {
     if let LeaseHolder::Workload(workload) = registration {
+        // Sidecars would take the real address for that of an endpoint with an inbound port.
+        workload.address = Ipv4Addr::LOCALHOST.to_string();
         workload.services.push(pb::WorkloadService {
             name: service.name().to_owned(),
             ports: vec![pb::Port {

@@ -171,7 +171,13 @@ impl PeerLink {
         loop {
             tick.tick().await;
             let (state, now) = (self.shared.hub.state(), self.shared.clock.wall());
-            let seen = self.slot.observed_status().without_silent_stream(now);
+            let mut seen = self.slot.observed_status();
+            // Only public DNS needs to know before the stream times out.
+            let is_public =
+                |key| matches!(key, mesh::model::ResourceKey::Service(it) if it.name().ends_with("-isthmus-dns"));
+            if seen != seen.without_silent_stream(now) && state.service_definition_keys().any(is_public) {
+                seen = seen.without_silent_stream(now);
+            }
             let recorded = state.region_statuses().find(|status| status.region == self.peer);
             let Some(recorded) = recorded.filter(|recorded| freshness::should_commit(recorded, &seen, now)) else {
                 continue;

@@ -65,11 +65,15 @@ async fn publish_zone(
     loop {
         tick.tick().await;
         let view = context.views.load();
-        if view.region().is_none() {
+        // Other nodes know better than one that is still joining or that their quorum has left behind.
+        let quorum = context.replica.quorum_state();
+        if view.region().is_none() || !context.replica.is_voter() || quorum == QuorumState::CutOff {
+            server.publish(PublicZone::default());
+            published = None;
             continue;
         }
         // Without a quorum, the peers' status and endpoints are no longer updated.
-        let has_quorum = context.replica.quorum_state() == QuorumState::Member;
+        let has_quorum = quorum == QuorumState::Member;
         let is_connected = |peer: &RegionId| has_quorum && view.region_status(peer).is_some_and(|it| it.connected);
         let mut hosts = planner.plan(&view, is_connected, context.now());
 
@@ -78,10 +82,8 @@ async fn publish_zone(
             .get(&config.zone)
             .map(|it| it.load_balancers.clone())
             .unwrap_or_default();
-        for (_, target) in hosts.get_mut(&config.zone).into_iter().flat_map(|it| &mut it.choices) {
-            if let Some(addresses) = resolved.borrow().get(&target.to_string()) {
-                *target = PublicTarget::Addresses(addresses.clone());
-            }
+        if let Some(apex) = hosts.get_mut(&config.zone) {
+            replace_names(&mut apex.choices, &resolved.borrow());
         }
         names.send_if_modified(|names| std::mem::replace(names, wanted) != *names);
 
@@ -92,6 +94,21 @@ async fn publish_zone(
             context.public_dns.store(Arc::new(describe_zone(&config, &hosts)));
             published = Some(hosts);
         }
+    }
+}
+
+/// Replaces load balancers' names with their addresses. The share of an unresolved one goes to the other choices.
+fn replace_names(choices: &mut Vec<(f64, PublicTarget)>, resolved: &ResolvedNames) {
+    for (_, target) in choices.iter_mut() {
+        if let Some(addresses) = resolved.get(&target.to_string()) {
+            *target = PublicTarget::Addresses(addresses.clone());
+        }
+    }
+    let has_addresses = |choice: &(f64, PublicTarget)| matches!(choice.1, PublicTarget::Addresses(_));
+    if choices.iter().any(has_addresses) {
+        choices.retain(has_addresses);
+        let total: f64 = choices.iter().map(|(share, _)| share).sum();
+        choices.iter_mut().for_each(|(share, _)| *share /= total);
     }
 }
 

@@ -93,6 +93,7 @@ pub fn is_in_zone(name: &str, zone: &str) -> bool {
 
 impl GatewaySelector {
     /// The service whose endpoints are the ingresses with a public address. `None` if the name would be too long.
+    #[doc(hidden)]
     #[must_use]
     pub fn public_service(&self) -> Option<ServiceName> {
         let stem = match self {
@@ -217,8 +218,7 @@ impl PublicHostPlanner {
 
             // An ingress that lost its lease may still serve, and its names must not disappear during a restart.
             let (last_local, seen_at) = self.last_local.entry(service.clone()).or_insert((Vec::new(), now));
-            let has_peer = ingresses.iter().any(|it| is_connected(&it.endpoint.locality.region));
-            let is_remembered = local.is_empty() && !has_peer && now.since(*seen_at) < REMEMBER_FOR;
+            let is_remembered = local.is_empty() && now.since(*seen_at) < REMEMBER_FOR;
             if is_remembered {
                 ingresses.extend(last_local.iter().filter_map(PublicIngress::read));
             } else {
@@ -288,7 +288,8 @@ fn plan_host(
     };
     let plan = build_plan(&query, unconfirmed);
 
-    let is_healthy = plan.level == PlanAvailability::Healthy;
+    // An evacuated ingress may have been stopped since, so it is never the only response.
+    let is_healthy = plan.level == PlanAvailability::Healthy && plan.tiers.iter().any(|tier| tier.keep > 0.0);
     let groups: Vec<(f64, Vec<&Arc<Endpoint>>)> = if is_healthy {
         let tiers = plan.tiers.iter().filter(|tier| tier.share > 0.0);
         let groups = tiers.map(|tier| (tier.share, tier.candidates.iter().map(|it| &it.endpoint).collect()));

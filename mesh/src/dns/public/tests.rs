@@ -114,7 +114,7 @@ fn responses_follow_health_evacuations_and_policies() {
         (Maintenance, None, "us", both, 100),
         (Ready, Some(evacuation_override("eu", 100)), "", us, 100),
         (Ready, Some(evacuation_override("eu", 30)), "", us, 30),
-        (Ready, Some(evacuation_override("eu", 100)), "us", eu, 100),
+        (Ready, Some(evacuation_override("eu", 100)), "us", both, 100),
         (Ready, policy(json!({"weights": {"us": 100}})), "", us, 100),
         (Ready, policy(json!({"weights": {"us": 100}})), "us", eu, 100),
         (Ready, policy(json!({"weights": {"eu": 20, "us": 80}})), "", us, 80),
