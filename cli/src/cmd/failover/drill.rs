@@ -10,6 +10,7 @@ mod leased;
 mod lists;
 mod promotion;
 mod report;
+mod spawn;
 mod start;
 mod summary;
 #[cfg(test)]

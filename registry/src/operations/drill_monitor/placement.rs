@@ -141,3 +141,8 @@ impl Placement {
 
 /// The period over which endpoint loads are measured.
 const LOAD_WINDOW_SECONDS: f64 = 15.0;
+
+/// Whether a service lists the ingresses for public DNS. It gets no requests itself.
+pub(super) fn is_public_dns(service: &str) -> bool {
+    service.contains("-isthmus-dns.")
+}

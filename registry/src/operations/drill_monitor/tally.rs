@@ -22,10 +22,9 @@ use proto::{
 
 use super::{
     edge_gateway::EdgeGatewayTally,
-    placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares},
+    placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares, is_public_dns},
     series::DrillSeries,
     source::{SourceCounters, UNLISTED},
-    users::is_public_dns,
 };
 use crate::measurements::observe::counts::CalleeCounts;
 

@@ -5,14 +5,9 @@ use mesh::traffic::guard::BASELINE_WINDOWS;
 use proto::admin::v1 as pb;
 
 use super::{
-    placement::{RegionShares, add_region_shares},
+    placement::{RegionShares, add_region_shares, is_public_dns},
     tally::DrillTally,
 };
-
-/// Such a service lists ingresses, and gets no requests itself.
-pub(super) fn is_public_dns(service: &str) -> bool {
-    service.contains("-isthmus-dns.")
-}
 
 impl DrillTally {
     /// The baseline of `reporter`, plus the requests that it has taken over. `None` unless a whole region's users move.

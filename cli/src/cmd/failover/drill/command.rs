@@ -1,12 +1,12 @@
 //! Runs the operator's own test or load beside a drill, and lets its exit status judge the drill.
 
-use std::{ffi::OsStr, io, process::Stdio, time::Duration};
+use std::{io, time::Duration};
 
 use mesh::{runtime::clock, traffic::verdict::FAILED};
 use proto::admin::v1 as pb;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
-    process::{Child, Command},
+    process::Child,
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 
@@ -15,6 +15,7 @@ use super::{
     follow::{DrillSource, ReconnectingRegistry},
     promotion::DrillPromotion,
     set_verdict,
+    spawn::spawn_command,
 };
 use crate::{
     failure::{CliError, CliResult},
@@ -167,13 +168,6 @@ impl<'a> DrillJudgeCommand<'a> {
         self.running = None;
         status
     }
-}
-
-/// Standard output is for the report. In its own group, Ctrl-C does not make the command fail.
-pub(super) fn spawn_command(program: &str, arguments: &[impl AsRef<OsStr>]) -> io::Result<Child> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(io::stderr());
-    command.process_group(0).spawn()
 }
 
 impl Drop for DrillJudgeCommand<'_> {

@@ -8,7 +8,7 @@ use mesh::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::command::spawn_command;
+use super::spawn::spawn_command;
 use crate::{failure::CliResult, render::format_duration};
 
 /// How long the test must pass after the promotion has exited. A promotion may only begin the switch, each stale
