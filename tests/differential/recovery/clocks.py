@@ -90,6 +90,8 @@ def check_leases_under_wrong_clock(fleet: Fleet) -> None:
     lapses = [line for line in node.log.read_text().splitlines() if "lease lapsed" in line]
     expect("the leases were kept", {"true" in line.partition("held_back")[2] for line in lapses}, {True})
 
+    # A held lease waits for its agent, which can get new rules before it has attached again.
+    eventually("unverified endpoints", lambda: fleet.query("eu", "status")["unverified_endpoints"], 0)
     fleet.pay.process.kill()
     eventually("endpoints of a dead machine", lambda: fleet.query("eu", "status")["endpoints"], 0)
 
