@@ -56,7 +56,9 @@ class Story:
         for url in (f"http://{member}:8008/health", "http://etcd.us-1.etcd.db.svc.clusterset.local:2379/version"):
             curl = ["curl", "-sS", "--max-time", "30", url]
             self.site.machines["us-db"].run(*switch_user("postgres"), *curl)
-            expect_refusal(lambda: run_as_app(*curl), "curl: (5")  # noqa: B023
+            # The reset can arrive while curl connects (7), sends (55) or receives (52, 56).
+            code = run_as_app("sh", "-c", '"$@" >/dev/null; echo $?', "sh", *curl)
+            assert code in ("7", "52", "55", "56"), f"{url}: curl exited with {code}"
 
     def rehearse(self) -> None:
         site, start = self.site, time.time()
