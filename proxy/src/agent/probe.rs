@@ -119,6 +119,13 @@ pub(crate) enum ProbeError {
     Exit(std::process::ExitStatus),
 }
 
+impl ProbeError {
+    /// Whether the check ran to its end, so that it says something about the application's role.
+    fn is_response(&self) -> bool {
+        matches!(self, Self::Status(_) | Self::NotServing | Self::Exit(_))
+    }
+}
+
 /// Formats a hyper error with its source, such as a connection reset.
 fn format_with_source(error: &hyper::Error) -> String {
     match std::error::Error::source(error) {

@@ -147,6 +147,9 @@ pub(super) fn check_single_active(
             None if may_gain_services => continue,
             None => "which is not the name of a [[service]]; write names without the namespace, joined by dots",
             Some(first) if first.publishes_not_ready => "which sets publish_not_ready; remove one of the two",
+            Some(first) if first.headless => {
+                "which is headless, so clients choose its endpoints by address; give the members a service of their own"
+            }
             Some(_) if ports().all(|it| is_blind_to_role(&it.health.question)) => {
                 "whose health check passes on a standby too; give it one of kind http, grpc or exec that tests the role"
             }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use http::{StatusCode, response};
-use mesh::{model::ServiceName, runtime::clock, subscribe::ViewReader};
+use mesh::{health::SingleActiveEvidence, model::ServiceName, runtime::clock, subscribe::ViewReader};
 
 use super::delivery_error::DeliveryError;
 use crate::{
@@ -107,6 +107,10 @@ impl FaultInjector {
     /// Draws and counts the fault for one request. Of several drills, the longest delay applies.
     fn draw(&self, service: &ServiceName) -> DrawnFault {
         let (view, mut drawn) = (self.views.load(), DrawnFault::default());
+        // A stale primary would take its failed probes for a real failure, and keep the clients after the drill.
+        if SingleActiveEvidence::find(&view, service).is_some_and(|it| !it.others.is_empty()) {
+            return drawn;
+        }
         for fault in view.injected_faults(clock::wall()).filter(|it| it.service == *service) {
             drawn.delay = drawn.delay.max(fault.delay);
             if fastrand::u8(..100) < fault.error_percent {

@@ -48,7 +48,8 @@ impl ActiveClaim {
             // A standby that begins to pass was promoted. Anything else may be an old primary that has restarted.
             CheckResult::Passing if is_outranked && self.failure != CheckResult::Standby => EndpointRole::Superseded,
             CheckResult::Passing => {
-                if rivals.is_some() {
+                // Only once: an old primary that learns of its successors one by one must not overtake them.
+                if rivals.is_some() && !(self.role == EndpointRole::Active && self.was_active) {
                     self.take_next_term();
                 }
                 EndpointRole::Active
@@ -142,5 +143,14 @@ mod tests {
         let mut claim = claim_after(&[CheckResult::Failing], 7);
         claim.update(CheckResult::Passing, Some(RivalTerms::default()));
         assert_eq!((claim.role, claim.term), (EndpointRole::Active, 8));
+    }
+
+    #[test]
+    fn an_active_endpoint_keeps_its_term_while_a_partition_heals() {
+        let mut claim = ActiveClaim::default();
+        for (highest, passing) in [(0, None), (2, None), (3, Some((3, false)))] {
+            claim.update(CheckResult::Passing, Some(RivalTerms { highest, passing }));
+        }
+        assert_eq!((claim.role, claim.term), (EndpointRole::Superseded, 1));
     }
 }

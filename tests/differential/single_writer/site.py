@@ -32,9 +32,13 @@ class Database(socketserver.ThreadingTCPServer):
         self.shutdown()
         self.server_close()
 
-    def wait_for_failed_checks(self) -> None:
+    def wait_for_failed_checks(self, count: int = 4) -> None:
         start = self.failed_checks
-        eventually("failed checks", lambda: self.failed_checks >= start + 4)
+        eventually("failed checks", lambda: self.failed_checks >= start + count)
+
+    def wait_until_standby(self) -> None:
+        """Its proxy needs 10 s to rule out a primary that is starting."""
+        self.wait_for_failed_checks(55)
 
 
 class DatabaseHandler(socketserver.StreamRequestHandler):
@@ -88,13 +92,15 @@ class Site(Mesh):
         eventually("both endpoints", lambda: [len(self.why(it)["candidates"]) for it in self.regions], [2, 2])
         self.us.wait_for_failed_checks()
 
-    def add_database(self, region: str, is_primary: bool, labels: dict[str, str], health: str = "") -> Database:
+    def add_database(
+        self, region: str, is_primary: bool, labels: dict[str, str], health: str = "", protocol: str = "tcp"
+    ) -> Database:
         database = Database(region, is_primary)
         self.cli(region, "accounts", "set", "shop/db", "--serves", "db.shop,member.shop")
         toml = f"""[[service]]
             name = "db"
             port = 5432
-            protocol = "tcp"
+            protocol = "{protocol}"
             app = "127.0.0.1:{database.port}"
             health = {{ kind = "http", interval = "200ms", timeout = "20s", unhealthy_after = 2 {health} }}"""
         member = Service("member", 5432, database.port, "tcp")

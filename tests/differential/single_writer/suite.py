@@ -5,7 +5,8 @@ import time
 from functools import partial
 
 from differential.checks import Groups, add_check_arguments, eventually, expect, expect_refusal, run_checks
-from differential.single_writer.site import LABEL, MEMBER, Database, Session, Site, frozen, write
+from differential.mesh import run_program
+from differential.single_writer.site import DB, LABEL, MEMBER, Database, Session, Site, frozen, write
 
 
 def check_failing_endpoint(site: Site) -> None:
@@ -56,6 +57,42 @@ def check_waiting(site: Site) -> None:
     expect("early writes", early, [[], ["early 0", "early 1"]])
 
 
+def check_unconfirmed_connection(site: Site) -> None:
+    """The switchover happens while the old primary's proxy has neither accepted nor refused a connection."""
+    site.start()
+    site.cli("eu", *"drill fault db.shop --delay 20s --no-guards --force --detach --for 60s".split())
+    site.us.wait_for_failed_checks()
+    session = Session(site.clients[1])
+    session.sendall(b"early\n")
+    site.us.wait_for_failed_checks()
+    site.eu.is_primary, site.us.is_primary = False, True
+    expect("the response", (session.read(), "early" in site.eu.writes), ("us", False))
+
+
+def check_waiting_request(site: Site) -> None:
+    site.start_region("eu")
+    database = site.add_database("eu", False, LABEL, protocol="http")
+    client = site.start_proxy("eu", "web", "shop", upstreams=[DB])
+    session = Session(client)
+    session.sendall(b"GET / HTTP/1.1\r\nhost: db.shop\r\n\r\n")
+    database.wait_for_failed_checks()
+    database.is_primary = True
+    expect("the status", session.read().split()[1], "200")
+
+
+def check_hot_restart(site: Site) -> None:
+    """The old process closes the connections that it still holds, without the registry."""
+    site.start()
+    session = Session(site.clients[0])
+    expect("before", session.write(), "eu")
+    run_program(site.isthmus, "hot-restart", site.eu.proxy.pid)
+    expect("after the restart", session.write(), "eu")
+    with frozen(site.regions["eu"].registry):
+        site.eu.is_primary = False
+        site.eu.wait_for_failed_checks(12)
+        expect("after the demotion", session.write(), "closed")
+
+
 def check_without_registry(site: Site) -> None:
     """Clients still believe in the demoted primary. Its proxy refuses them, and loses none of their bytes."""
     site.start()
@@ -75,6 +112,7 @@ def check_without_registry(site: Site) -> None:
 def check_two_writers(site: Site) -> None:
     """Clients follow a promotion at once, and do not return to an old primary, even if it restarts."""
     site.start()
+    site.us.wait_until_standby()
     sessions = [Session(client) for client in site.clients]
     expect("before", [it.write() for it in sessions], ["eu", "eu"])
     site.us.is_primary = True
@@ -87,15 +125,22 @@ def check_two_writers(site: Site) -> None:
     eventually("doctor's finding", has_finding)
     site.eu.stop()
     eventually("problems", lambda: site.list_problems("eu"), [])
-    restarted = Database("eu", is_primary=True, port=site.eu.port)
+    # It listens during its crash recovery.
+    restarted = Database("eu", is_primary=False, port=site.eu.port)
+    restarted.wait_for_failed_checks()
+    restarted.is_primary = True
     eventually("problems", lambda: site.list_problems("us"), ["multiple-active"])
     expect("writers", [write(client) for client in site.clients], ["us", "us"])
+    site.query("us", *"drill fault db.shop --errors 100 --no-guards --force --for 13s".split())
+    site.expect_writer("us")
     expect("writes to the old primary", restarted.writes, [])
 
 
 def check_dark_region(site: Site, has_standby_restarted: bool) -> None:
     """`us` keeps the last state of `eu`, whose primary returns as it was."""
     site.start()
+    if not has_standby_restarted:
+        site.us.wait_until_standby()
     client, eu = site.clients[1], site.regions["eu"]
     pooled = Session(client)
     expect("before", pooled.write(), "eu")
@@ -145,6 +190,8 @@ def check_configuration(site: Site) -> None:
         expect_refusal(partial(site.add_database, "eu", True, dict.fromkeys(LABEL, name)), problem)
     only_port = '[[service]]\nname = "db"\nport = 1\napp = "127.0.0.1:1"\nhealth = { port = 2 }'
     expect_refusal(lambda: site.start_proxy("eu", "db", "shop", labels=LABEL, extra_toml=only_port), "on a standby too")
+    headless = f"{only_port}\nheadless = true"
+    expect_refusal(lambda: site.start_proxy("eu", "db", "shop", labels=LABEL, extra_toml=headless), "is headless")
     manager = Database("manager", is_primary=True)
     site.add_database("eu", False, LABEL, health=f", port = {manager.port}")
     eventually("a check on another port", lambda: [it["reason"] for it in site.why("eu")["candidates"]], ["active"])
@@ -158,6 +205,9 @@ GROUPS: Groups[Site] = {
         "dark-region": partial(check_dark_region, has_standby_restarted=False),
         "dark-region-restart": partial(check_dark_region, has_standby_restarted=True),
         "failing-endpoint": check_failing_endpoint,
+        "unconfirmed-connection": check_unconfirmed_connection,
+        "waiting-request": check_waiting_request,
+        "hot-restart": check_hot_restart,
         "own-health": check_own_health,
         "maintenance": check_maintenance,
         "without-registry": check_without_registry,

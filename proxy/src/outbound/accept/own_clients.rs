@@ -25,7 +25,7 @@ use crate::{
     },
     outbound::{
         local_reply::OutboundError,
-        routing::{request_target, router::send_without_rules, sanitize, state::OutboundWorker},
+        routing::{own_request::send_without_rules, request_target, sanitize, state::OutboundWorker},
     },
 };
 

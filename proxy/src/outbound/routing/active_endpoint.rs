@@ -1,9 +1,12 @@
 //! The active endpoint of a single-active service's route. Outlives route rebuilds, so that new connections can wait
 //! for it.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use mesh::model::{EndpointState, ServiceEntry};
@@ -12,6 +15,9 @@ use tracing::info;
 
 use crate::outbound::upstream::{endpoint::RouteEndpoint, open_connections::OpenConnections};
 
+/// How long a connection or request waits for an active endpoint. Longer than a planned switchover, and about a driver's
+/// connect timeout.
+pub(super) const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Connections that may wait for one service port. Enough for the pools of one workload.
 pub(super) const WAITING_MAX: usize = 1_000;
 

@@ -10,9 +10,10 @@ use mesh::route::RouteTarget;
 use super::{
     context::RequestContext,
     mirror::{self, BufferedMirrorBody},
+    own_request::send_without_rules,
     route::OutboundRoute,
     route_action::{self, MatchedRule},
-    router::{Router, send_without_rules},
+    router::Router,
     sanitize,
     state::OutboundWorker,
 };

@@ -12,7 +12,7 @@ use std::{
 use mesh::route::{RouteEntry, RouteTarget};
 use tokio::time::timeout;
 
-use super::{router::send_without_rules, state::OutboundWorker};
+use super::{own_request::send_without_rules, state::OutboundWorker};
 use crate::http::{
     body::{BodyError, BodyFrame, BodyObserver, CollectedResponse, ObservedBody, ReadBody},
     call::ProxyRequest,

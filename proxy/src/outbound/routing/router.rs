@@ -4,14 +4,17 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{HeaderValue, header::SET_COOKIE};
 use mesh::{
-    route::{RouteTarget, balance::RetryEndpointExclusion, eject::MonotonicTime, outcome::AttemptOutcome},
+    route::{PlanAvailability, balance::RetryEndpointExclusion, eject::MonotonicTime, outcome::AttemptOutcome},
     rules::{LbAlgorithm, RouteRetryPolicy, RouteRule},
     traffic::RequestResult,
 };
 use metrics::Counter;
 use tracing::debug;
 
-use super::{context::RequestContext, route::OutboundRoute, route_action::SelectedBackend, state::OutboundWorker};
+use super::{
+    context::RequestContext, route::OutboundRoute, route_action::SelectedBackend, state::OutboundWorker,
+    switchover::wait_for_promotion,
+};
 use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
@@ -71,7 +74,7 @@ impl Router<'_> {
         let route = self.route;
         let default_timeout = self.local.shared.settings.load().request_timeout;
         let timeout = self.rule().and_then(|rule| rule.timeout).unwrap_or(default_timeout);
-        let deadline = RequestDeadline::new(timeout, &call.head.headers);
+        let mut deadline = RequestDeadline::new(timeout, &call.head.headers);
         // The circuit breaker permit is held until the response ends.
         let _permit = match &route.traffic_policy {
             Some(state) => {
@@ -80,10 +83,16 @@ impl Router<'_> {
             }
             None => None,
         };
+        let promoted = match route.level {
+            PlanAvailability::Nobody => Box::pin(wait_for_promotion(self.local, route, &mut deadline, respond)).await?,
+            _ => None,
+        };
+        let route = promoted.as_deref().unwrap_or(route);
+        let router = Router { route, ..*self };
         let AffinityKey { hash, cookie } = self.hash_key(call, context.caller);
         let body = self.waiting.watch_body(body);
         let now = self.local.shared.health.started.elapsed();
-        let mut active = ActiveRequest::new(self, call, body, deadline, hash, now, context);
+        let mut active = ActiveRequest::new(&router, call, body, deadline, hash, now, context);
         active.attempt_with_retries(call, now, respond).await?;
         let response = active.take_response(call, cookie)?;
         let Some(endpoint) = active.attempts.sequence.tried.last() else {
@@ -473,26 +482,4 @@ fn proxy_refusal_reason(response: &UpstreamResponse, call: &ProxyRequest) -> Opt
         .reason
         .filter(|_| call.is_grpc && response.result.grpc.is_none())?;
     Some(format!("its proxy returned {}", reason.code()))
-}
-
-/// Sends a request that the proxy itself makes, which has an absolute URI.
-pub(crate) async fn send_without_rules(
-    local: &OutboundWorker,
-    target: &RouteTarget,
-    call: &mut ProxyRequest,
-    body: impl ReadBody,
-    respond: &mut impl ResponseWriter,
-) -> Result<(), OutboundRequestError> {
-    let slot = local.find_request_route(target, &call.head).await?;
-    slot.record_request();
-    let router = Router {
-        local,
-        budget: &slot.budget,
-        route: &slot.load(),
-        backend: None,
-        waiting: &WaitingGuard::default(),
-    };
-    router
-        .deliver(call, body, respond, &mut RequestContext::default())
-        .await
 }

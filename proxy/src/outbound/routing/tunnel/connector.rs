@@ -30,7 +30,7 @@ use crate::{
         local_reply::OutboundError,
         policy::retry::RetryState,
         routing::{
-            active_endpoint::{ActiveEndpoint, WAITING_MAX},
+            active_endpoint::{ACTIVE_WAIT_MAX, ActiveEndpoint, WAITING_MAX},
             route::OutboundRoute,
             state::OutboundState,
         },
@@ -45,8 +45,6 @@ use crate::{
     telemetry::AcceptedConnection,
 };
 
-/// How long a connection waits for an active endpoint. Longer than a planned switchover, and about a driver's connect timeout.
-const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause before an active endpoint that has refused is dialed again. It grows with the wait; a promotion ends it.
 const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 const REDIAL_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -248,7 +246,8 @@ impl<'a> TunnelConnector<'a> {
         mut tunnel: EndpointTunnel,
         client: &mut impl ReadBody,
     ) -> Result<Option<EndpointTunnel>, OutboundError> {
-        let (mut early, health) = (EarlyData::default(), &self.shared.health);
+        // A switchover closes the tunnels to the old endpoint, also those that it has not refused yet.
+        let (mut early, health) = (EarlyData::new(self.route.active.is_some()), &self.shared.health);
         let idle = self.shared.settings.load().tunnel_idle;
         loop {
             let status = tokio::time::timeout(idle, early.forward_until_status(client, &mut tunnel.stream)).await;

@@ -22,14 +22,23 @@ pub(super) enum StatusError {
     Upstream(io::Error),
 }
 
-#[derive(Default)]
 pub(super) struct EarlyData {
     bytes: Vec<u8>,
+    bytes_max: usize,
     /// Whether the client has closed its sending side.
     is_finished: bool,
 }
 
 impl EarlyData {
+    /// If `is_withheld`, nothing is sent before the status. That costs a round trip, but any failure can be retried.
+    pub(super) fn new(is_withheld: bool) -> Self {
+        Self {
+            bytes: Vec::new(),
+            bytes_max: if is_withheld { 0 } else { EARLY_BYTES_MAX },
+            is_finished: false,
+        }
+    }
+
     pub(super) fn byte_count(&self) -> usize {
         self.bytes.len()
     }
@@ -46,7 +55,7 @@ impl EarlyData {
         }
         let status = loop {
             // After a failed write, a refusal may still be waiting to be read.
-            let wants_more = sent.is_ok() && !self.is_finished && self.bytes.len() < EARLY_BYTES_MAX;
+            let wants_more = sent.is_ok() && !self.is_finished && self.bytes.len() < self.bytes_max;
             let frame = tokio::select! {
                 biased; // Once the status is here, the relay forwards the rest without a copy.
                 status = tunnel.read_u8() => break status.map_err(StatusError::Upstream)?,
