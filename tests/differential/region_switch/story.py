@@ -64,7 +64,7 @@ class Story:
         site, start = self.site, time.time()
         text = site.follow("eu-registry", "Rehearse the switch")
         (site.directory / "drill.txt").write_text(text)
-        assert "between two passes" in text, text
+        assert "without service" in text, text
         report = site.query("eu", "drill report")
         expect("the report", (report["outcome"], report["promotion"]["result"]), ("SUCCEEDED", "succeeded"))
         expect("the primary", postgres.wait_for_standbys(site), "us")

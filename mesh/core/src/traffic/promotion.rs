@@ -16,7 +16,7 @@ const RESUMED: &str = "service is stable after a pause of ";
 pub struct PromotionProgress {
     /// `succeeded`, `failed` or `unfinished`.
     pub result: &'static str,
-    /// The longest time between two passes of the operator's test. `None` until it passes steadily again.
+    /// How long the operator's test failed or waited. `None` until it passes steadily again.
     pub pause_ms: Option<u64>,
 }
 
@@ -40,4 +40,9 @@ impl PromotionProgress {
 #[must_use]
 pub fn describe_resumption(pause: Duration) -> String {
     format!("{RESUMED}{} ms", pause.as_millis())
+}
+
+#[must_use]
+pub fn is_promotion_event(text: &str) -> bool {
+    [STARTED, SUCCEEDED].contains(&text) || text.starts_with(RESUMED)
 }

@@ -6,6 +6,7 @@ use mesh::{
     model::{ObjectId, OverrideId, RegionId, Revision, Timestamp},
     route::what_if::is_pinned,
     rules::drill::{describe_drill, drill_length},
+    traffic::promotion::is_promotion_event,
 };
 use prost::Message as _;
 use proto::admin::v1 as pb;
@@ -168,11 +169,12 @@ impl StoredDrill {
         Timestamp(self.run.ends_at_ms)
     }
 
-    /// Adds an event to the timeline. A full timeline keeps its first event and the newest ones.
+    /// Adds an event to the timeline. A full timeline keeps its first event, those of a promotion and the newest ones.
     pub(super) fn add_event(&mut self, at: Timestamp, text: &str) {
         let timeline = &mut self.run.timeline;
         if timeline.len() >= TIMELINE_EVENTS_MAX {
-            timeline.remove(1);
+            let oldest = (1..timeline.len()).find(|at| !is_promotion_event(&timeline[*at].text));
+            timeline.remove(oldest.unwrap_or(1));
         }
         let text = text.chars().take(TEXT_CHARS_MAX).collect();
         let index = timeline.partition_point(|event| event.at_ms <= at.0);

@@ -164,7 +164,7 @@ impl<'a> ReconnectingRegistry<'a> {
         Ok(select_ok(attempts).await?.0)
     }
 
-    pub(super) async fn report_command(&self, text: String, has_failed: bool) -> CliResult {
+    pub(super) async fn report_command(&self, text: String, has_failed: bool) -> CliResult<pb::DrillRun> {
         let result = pb::DrillCommandResult {
             id: self.id.clone(),
             text,
@@ -172,7 +172,6 @@ impl<'a> ReconnectingRegistry<'a> {
         };
         self.call(async |client| rpc!(client.report_drill_command(result)).await)
             .await
-            .map(drop)
     }
 
     pub(super) async fn fetch_recent_traffic(&self, window: Duration) -> CliResult<RegionTraffic> {

@@ -6,6 +6,7 @@ use mesh::{
     runtime::clock,
     traffic::promotion::{FAILED, STARTED, SUCCEEDED, describe_resumption},
 };
+use proto::admin::v1 as pb;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::spawn::spawn_command;
@@ -31,21 +32,25 @@ impl DrillPromotion<'_> {
     pub(super) async fn run(
         self,
         run_test: impl AsyncFnMut() -> bool,
-        record: impl AsyncFn(String) -> CliResult,
+        record: impl AsyncFn(String) -> CliResult<pb::DrillRun>,
     ) -> Result<(), String> {
         let record = async |text: &str| {
             let mut attempts = 1;
-            while let Err(error) = record(text.to_owned()).await {
-                if attempts == RECORD_ATTEMPTS {
-                    return Err(format!("cannot record \"{text}\" in the registry: {error}"));
+            loop {
+                match record(text.to_owned()).await {
+                    Ok(run) => return Ok(run),
+                    Err(error) if attempts == RECORD_ATTEMPTS => {
+                        return Err(format!("cannot record \"{text}\" in the registry: {error}"));
+                    }
+                    Err(_) => attempts += 1,
                 }
-                attempts += 1;
                 sleep(Duration::from_secs(1)).await;
             }
-            Ok(())
         };
         // The registry suspends the guards at this event.
-        record(STARTED).await?;
+        if record(STARTED).await?.ended_at_ms != 0 {
+            return Err(format!("{FAILED}: it was not run, because the drill had ended"));
+        }
         let promoted_at = Cell::new(None);
         let promoting = async {
             let status = async { spawn_command("sh", &["-c", self.command])?.wait().await };
@@ -56,11 +61,11 @@ impl DrillPromotion<'_> {
             }
             record(SUCCEEDED).await
         };
-        let ((), pause) = tokio::try_join!(promoting, self.measure_pause(run_test, &promoted_at))?;
-        record(&describe_resumption(pause)).await
+        let (_, pause) = tokio::try_join!(promoting, self.measure_pause(run_test, &promoted_at))?;
+        record(&describe_resumption(pause)).await.map(drop)
     }
 
-    /// The longest time between two passes, so that a test that waits counts like one that fails.
+    /// The sum of the times between two passes in which the test failed or waited, and at least the longest such time.
     async fn measure_pause(
         self,
         mut run_test: impl AsyncFnMut() -> bool,
@@ -68,16 +73,20 @@ impl DrillPromotion<'_> {
     ) -> Result<Duration, String> {
         let measuring = async {
             let (mut passed_at, mut longest, mut stable_since) = (clock::now(), Duration::ZERO, None);
+            let (mut total, mut is_interrupted) = (Duration::ZERO, false);
             loop {
                 let has_passed = run_test().await;
                 let (now, gap) = (clock::now(), passed_at.elapsed());
                 if !has_passed || gap > STABLE_TIME / 2 {
-                    stable_since = None;
+                    (stable_since, is_interrupted) = (None, true);
                 }
                 if has_passed {
+                    if std::mem::take(&mut is_interrupted) {
+                        total += gap;
+                    }
                     (longest, passed_at) = (longest.max(gap), now);
                     if promoted_at.get().is_some() && now >= *stable_since.get_or_insert(now) + STABLE_TIME {
-                        return longest;
+                        return total.max(longest);
                     }
                 }
             }
@@ -119,10 +128,29 @@ mod tests {
     async fn pause_counts_failed_and_waiting_runs_until_the_test_is_stable() {
         assert_eq!(measure(&[(4, true)]).await, Ok(4));
         assert_eq!(measure(&[(1, false), (1, false)]).await, Ok(3));
-        assert_eq!(measure(&[(1, true), (6, true), (1, true), (7, false)]).await, Ok(8));
+        assert_eq!(measure(&[(1, true), (6, true), (1, true), (7, false)]).await, Ok(14));
         let flapping = [(1, true), (1, false)].repeat(15);
         for runs in [&[(1, false); 21][..], &[(3_600, true)], &flapping] {
             assert!(measure(runs).await.unwrap_err().contains("--max-pause"));
         }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_promoted_after_the_drill_has_ended() {
+        let promotion = DrillPromotion {
+            command: "exit 1",
+            pause_max: Duration::ZERO,
+        };
+        let ended = async |_| {
+            Ok(pb::DrillRun {
+                ended_at_ms: 1,
+                ..pb::DrillRun::default()
+            })
+        };
+        let failure = promotion
+            .run(async || std::future::pending().await, ended)
+            .await
+            .unwrap_err();
+        assert!(failure.contains("it was not run"), "{failure}");
     }
 }

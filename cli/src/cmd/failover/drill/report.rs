@@ -95,7 +95,7 @@ fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
     }
     if let Some(PromotionProgress { result, pause_ms }) = PromotionProgress::from_run(run) {
         let pause = pause_ms.map_or("unknown: the test was not seen to pass steadily".to_owned(), |ms| {
-            format!("{} (longest time between two passes of the test)", format_millis(ms))
+            format!("{} without service", format_millis(ms))
         });
         facts.extend([("promotion", result.to_owned()), ("pause", pause)]);
     }
