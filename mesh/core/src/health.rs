@@ -45,6 +45,7 @@ pub enum ProblemCause {
     RateLimited,
     Overloaded,
     Slow,
+    HeadlessWriter,
     Evacuated,
 }
 
@@ -62,6 +63,7 @@ impl ProblemCause {
             Self::RateLimited => "rate-limited",
             Self::Overloaded => "overloaded",
             Self::Slow => "slow",
+            Self::HeadlessWriter => "headless-writer",
             Self::Evacuated => "evacuated",
         }
     }

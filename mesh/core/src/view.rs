@@ -10,6 +10,7 @@ mod namespace_index;
 mod packed;
 mod replaced;
 pub(crate) mod scope;
+mod standbys;
 pub(crate) mod summary;
 mod trust;
 

@@ -145,9 +145,18 @@ impl<'a> ServiceAssessment<'a> {
         let own = self.evidence.regions.get(&self.evidence.own_region);
         let is_own = name == self.evidence.own_region;
         let single = self.evidence.single_active.as_ref();
-        if let Some(SingleActiveEvidence { active, others }) = single {
+        if let Some(SingleActiveEvidence {
+            active,
+            others,
+            is_headless,
+        }) = single
+        {
             if active.locality.region.as_str() != name {
                 return findings;
+            }
+            if *is_headless {
+                let text = "it is single-active but headless, so its clients would stay with a demoted endpoint";
+                findings.add(ProblemCause::HeadlessWriter, text.to_owned(), None);
             }
             for other in others {
                 let (id, region) = (&other.id, &other.locality.region);

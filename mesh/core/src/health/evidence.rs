@@ -39,12 +39,13 @@ pub struct SingleActiveEvidence {
     pub active: Arc<Endpoint>,
     /// Without those whose state may be long past: in a disconnected region, or with an expired lease.
     pub others: Vec<Arc<Endpoint>>,
+    pub is_headless: bool,
 }
 
 impl SingleActiveEvidence {
     #[must_use]
     pub fn find(view: &View, service: &ServiceName) -> Option<Self> {
-        let (_, entry) = view.service(service).filter(|(_, entry)| entry.is_single_active())?;
+        let (service, entry) = view.service(service).filter(|(_, entry)| entry.is_single_active())?;
         let active = Arc::clone(entry.active_endpoint()?);
         let is_current = |it: &Endpoint| {
             let region = &it.locality.region;
@@ -55,7 +56,11 @@ impl SingleActiveEvidence {
             .passing_endpoints()
             .filter(|it| it.id != active.id && is_current(it));
         let others = others.cloned().collect();
-        Some(Self { active, others })
+        Some(Self {
+            active,
+            others,
+            is_headless: service.headless,
+        })
     }
 }
 

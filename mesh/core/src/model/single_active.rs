@@ -21,8 +21,12 @@ impl Endpoint {
     #[must_use]
     #[doc(hidden)]
     pub fn is_single_active(&self) -> bool {
+        self.declares_single_active(&self.service)
+    }
+
+    pub(crate) fn declares_single_active(&self, service: &ServiceName) -> bool {
         let names = self.labels.get(SINGLE_ACTIVE_LABEL);
-        names.is_some_and(|names| names.split('.').any(|name| name == self.service.name()))
+        names.is_some_and(|names| names.split('.').any(|name| name == service.name()))
     }
 
     /// The term in which the endpoint was last active, or 0.

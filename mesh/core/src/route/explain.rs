@@ -205,7 +205,9 @@ impl RuleExplanation {
         share: f64,
         evidence: &dyn HealthObservations,
     ) -> String {
-        let plan = build_plan(query, evidence);
+        let all = query.view.add_standbys(query.entry).filter(|_| query.subset.is_none());
+        let entry = all.as_ref().unwrap_or(query.entry);
+        let plan = build_plan(&RouteQuery { entry, ..*query }, evidence);
         self.level = self.level.max(plan.level);
         for candidate in plan.candidates() {
             let mut row = build_unused_endpoint_row(to, &candidate.endpoint, &candidate.reason);

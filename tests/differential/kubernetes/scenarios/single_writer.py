@@ -5,6 +5,7 @@ from collections.abc import Callable
 from differential.kubernetes.manifests import EXEC_PROBE
 from differential.kubernetes.namespace import MESHED, Namespace, poll
 
+LABEL = {"isthmus.dev/single-active": "db"}
 REDIS = {"command": ["redis-server", "--protected-mode", "no", "--save", ""], "ports": [{"containerPort": 6379}]}
 
 
@@ -17,8 +18,9 @@ def move_primary(space: Namespace) -> None:
         space.patch("Pod", pod, {"metadata": {"labels": {"role": role}}})
 
     space.add_service("db", selector={"role": "primary"}, ports=[{"name": "tcp", "port": 6379}])
+    space.add_service("members", selector=LABEL, clusterIP="None", ports=[{"name": "tcp", "port": 6379}])
     for pod, role in (("a", "primary"), ("b", "replica")):
-        space.add_pod(pod, {"role": role, "isthmus.dev/single-active": "db"}, probe=EXEC_PROBE, container=REDIS)
+        space.add_pod(pod, {"role": role} | LABEL, probe=EXEC_PROBE, container=REDIS)
     space.add_clients()
     space.wait_until(
         "Redis runs", lambda: all("OK" in space.execute(it, "redis-cli", "set", "name", it) for it in "ab")
@@ -34,5 +36,14 @@ def move_primary(space: Namespace) -> None:
         set_role(new, "primary")
         expect_writer(step, new)
 
+    def expect_explanation(step: str, service: str, text: str) -> None:
+        if not poll(space.timeout, lambda: text in space.cluster.try_cli("why", f"{service}.{space.name}").stdout):
+            space.report(step, f"`why {service}` does not say {text!r}")
+
+    expect_explanation("a replica is no endpoint", "db", "standby")
     switch("the label moves", "a", "b", lambda: set_role("a", "replica"))
     switch("readiness fails", "b", "a", lambda: space.set_ready("b", False))
+
+    space.add_service("direct", selector={"role": "primary"}, clusterIP="None", ports=[{"name": "tcp", "port": 6379}])
+    space.patch("Pod", "a", {"metadata": {"labels": dict.fromkeys(LABEL, "db.direct")}})
+    expect_explanation("the writer's Service is headless", "direct", "headless-writer")

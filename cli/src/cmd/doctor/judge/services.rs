@@ -134,6 +134,8 @@ fn suggest_next_step(service: &ServiceHealth, problem: &HealthProblem) -> String
         format!(
             "`isthmus why {region} {name}` shows the endpoints that its routes allow; check their proxies, their workload.address, and the network to {region}"
         )
+    } else if is(ProblemCause::HeadlessWriter) {
+        "let clients call a Service that has a cluster IP, and name that one in isthmus.dev/single-active".to_owned()
     } else if is(ProblemCause::Evacuated) {
         "isthmus drill list".to_owned()
     } else if is(ProblemCause::Overloaded) {

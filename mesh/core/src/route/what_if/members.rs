@@ -18,7 +18,7 @@ pub fn add_member_problems(prediction: &mut Prediction, scenario: &Scenario, vie
         let endpoints = found.into_iter().flat_map(|(_, entry)| entry.endpoints.values());
         let members = Vec::from_iter(endpoints.map(|it| &**it).filter(|it| is_member(view, it)));
         predicted.problems.extend(find_problem(scenario, &members));
-        let promotion = found.and_then(|(_, entry)| find_promotion_problem(scenario, entry));
+        let promotion = found.and_then(|(_, entry)| find_promotion_problem(scenario, view, entry));
         predicted.problems.extend(promotion);
         predicted.problems.sort_by_key(|problem| !problem.blocks);
     }

@@ -146,7 +146,7 @@ impl<'a> ScenarioPlanner<'a> {
             prefer: &[],
             now: self.now,
         };
-        let promoted = promote_standby(self.scenario, query.entry, |it| {
+        let promoted = promote_standby(self.scenario, query.view, query.entry, |it| {
             let policies = FailoverPolicies::for_service(query.view, &target.service);
             policies.excluded_by(&it.locality.region).is_none()
         });
@@ -270,6 +270,11 @@ impl<'a> ScenarioPlanner<'a> {
             _ if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => {
                 cause = "residency";
                 format!("an egress gateway serves only the clients in {client}")
+            }
+            _ if ready.is_some_and(|it| it.endpoint.is_single_active()) => {
+                format!(
+                    "its writer is in {place}, and no standby is known elsewhere; start one and export its services"
+                )
             }
             _ if self.scenario.evacuated_percent.is_some() => {
                 format!("only {place} has ready endpoints; if it must stay, a FailoverPolicy can declare it local")

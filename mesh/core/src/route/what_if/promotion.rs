@@ -8,12 +8,12 @@ use proto::admin::v1::PredictedProblem;
 use super::{Scenario, build_problem};
 use crate::{
     model::{Endpoint, EndpointState},
-    view::ServiceEntry,
+    view::{ServiceEntry, View},
 };
 
 /// The active endpoint, if it is in the scope, and the standbys outside it.
 fn find_promotion<'a>(scenario: &Scenario, entry: &'a ServiceEntry) -> Option<(&'a Endpoint, Vec<&'a Endpoint>)> {
-    let active = entry.is_single_active().then(|| entry.active_endpoint())??;
+    let active = entry.active_endpoint()?;
     let is_standby =
         |it: &&Endpoint| !scenario.contains(it) && (it.is_passing() || it.state == EndpointState::Unhealthy);
     let standbys = Vec::from_iter(entry.endpoints.values().map(|it| &**it).filter(is_standby));
@@ -23,9 +23,11 @@ fn find_promotion<'a>(scenario: &Scenario, entry: &'a ServiceEntry) -> Option<(&
 /// The service after a promotion: of a standby in the same region if there is one, else of one that `is_permitted`.
 pub(super) fn promote_standby(
     scenario: &Scenario,
+    view: &View,
     entry: &ServiceEntry,
     is_permitted: impl Fn(&Endpoint) -> bool,
 ) -> Option<ServiceEntry> {
+    let entry = &view.add_standbys(entry)?;
     let (active, standbys) = find_promotion(scenario, entry)?;
     let rank = |it: &&Endpoint| (!is_permitted(it), it.locality.region != active.locality.region);
     let promoted = standbys.into_iter().min_by_key(rank)?;
@@ -45,7 +47,12 @@ pub(super) fn promote_standby(
     Some(after)
 }
 
-pub(super) fn find_promotion_problem(scenario: &Scenario, entry: &ServiceEntry) -> Option<PredictedProblem> {
+pub(super) fn find_promotion_problem(
+    scenario: &Scenario,
+    view: &View,
+    entry: &ServiceEntry,
+) -> Option<PredictedProblem> {
+    let entry = &view.add_standbys(entry)?;
     let (active, standbys) = find_promotion(scenario, entry)?;
     let standbys = Vec::from_iter(standbys.iter().map(|it| format!("{} in {}", it.id, it.locality.region)));
     let text = format!(

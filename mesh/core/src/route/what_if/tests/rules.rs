@@ -137,3 +137,16 @@ fn ingress_uses_its_own_rules_and_not_those_of_the_service() {
         (behind_ingress("v2", "v1"), "eu", "us 60"),
     ]);
 }
+
+#[test]
+fn a_standby_that_a_role_label_hides_is_known_from_its_other_service() {
+    let hidden = two().with(|it| {
+        for endpoint in &mut it.mesh.endpoints {
+            endpoint.labels = [(crate::model::SINGLE_ACTIVE_LABEL, "pay")].into_iter().collect();
+        }
+        it.mesh.endpoints[1].service = "front.shop".parse().unwrap();
+    });
+    assert_eq!(hidden.summarize("eu 100"), "us 60");
+    let stopped = hidden.with(|it| it.mesh.endpoints[1].state = EndpointState::Unhealthy);
+    assert!(stopped.first_problem("eu 100").contains("no standby is known"));
+}
