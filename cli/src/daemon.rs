@@ -18,7 +18,6 @@ use mesh::{
     runtime::{ExitPolicy, Shutdown, TaskSupervisor},
 };
 use tokio::signal::unix::{SignalKind, signal};
-use tracing::info;
 
 use self::{config::parse_proxy_config, hot_restart::run_restartable, reload::ReloadableConfig};
 use crate::{
@@ -53,12 +52,7 @@ pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
     let (data_dir, is_first_start) = (config.base.data_dir.clone(), args.join.is_some());
     let saved_token = || mesh::input::read_credential(data_dir.join(machine::NODE_TOKEN_FILE)).ok();
     let join = args.join.or_else(saved_token).map(registry::NodeJoinCredential::Token);
-    let running = async {
-        let node = registry::start_extended(registry::NodeEnvironment::real(&config.base), config, join, stop).await?;
-        info!(node = %node.node, addresses = ?node.addresses, "registry node started");
-        node.wait_until_stopped().await
-    };
-    let ended = Box::pin(running).await.or_fail();
+    let ended = Box::pin(registry::run_extended(config, join, stop)).await.or_fail();
     if is_first_start {
         // That start is often by hand, and the next one by the unit.
         machine::give_to_unit_user(&data_dir)?;

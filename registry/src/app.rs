@@ -53,7 +53,17 @@ const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs a node until shutdown. `join` is used only on the first start. Fails if a critical task exits.
 pub async fn run(config: Config, join: Option<NodeJoinCredential>, stop: Shutdown) -> Result<(), RegistryNodeError> {
-    let running = Box::pin(start(config, join, stop)).await?;
+    run_extended(config.into(), join, stop).await
+}
+
+/// Like [`run`], with the tables that [`Config`] lacks.
+#[doc(hidden)]
+pub async fn run_extended(
+    config: ExtendedConfig,
+    join: Option<NodeJoinCredential>,
+    stop: Shutdown,
+) -> Result<(), RegistryNodeError> {
+    let running = start_extended(NodeEnvironment::real(&config.base), config, join, stop).await?;
     info!(node = %running.node, addresses = ?running.addresses, "registry node started");
     running.wait_until_stopped().await
 }

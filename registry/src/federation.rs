@@ -22,7 +22,13 @@ mod slot;
 mod tests;
 pub mod trust;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use mesh::{
     identity::{JoinToken, LocalIdentity},
@@ -97,6 +103,7 @@ pub(crate) struct FederationContext {
     pub(crate) words: mpsc::Sender<PeerSideMessage>,
     pub(crate) slots: slot::PeerStreamSlots,
     pub(crate) tasks: TaskSupervisor,
+    reports_silence: AtomicBool,
 }
 
 impl FederationContext {
@@ -155,10 +162,16 @@ impl FederationHandle {
             words: links.words,
             slots: slot::PeerStreamSlots::new(&links.metrics),
             tasks: links.tasks,
+            reports_silence: AtomicBool::new(false),
         });
         let keep = link::supervise_links(Arc::clone(&shared));
         shared.tasks.spawn("federation", ExitPolicy::StopProcess, keep);
         Self { shared }
+    }
+
+    /// Counts a silent peer as disconnected before its stream times out, which public DNS cannot wait for.
+    pub(crate) fn report_silent_peers(&self) {
+        self.shared.reports_silence.store(true, Ordering::Relaxed);
     }
 
     /// The gRPC server for peers. Serve it with optional client certificates: redeeming a token needs none, but all

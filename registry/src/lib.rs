@@ -20,7 +20,7 @@ mod node;
 mod operations;
 mod store;
 
-pub use app::{Running, run, start, start_extended, start_on};
+pub use app::{Running, run, run_extended, start, start_extended, start_on};
 pub use config::{Config, ExtendedConfig};
 pub use discovery::ingest;
 pub use identity::{authority, authz, pod_directory};

@@ -4,7 +4,11 @@
 //! The region with the smaller name dials immediately; the other waits a while to be dialed first. DNS names are
 //! resolved on each dial, and followers redirect to their leader.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use mesh::{
     identity::TrustDomain,
@@ -172,10 +176,7 @@ impl PeerLink {
             tick.tick().await;
             let (state, now) = (self.shared.hub.state(), self.shared.clock.wall());
             let mut seen = self.slot.observed_status();
-            // Only public DNS needs to know before the stream times out.
-            let is_public =
-                |key| matches!(key, mesh::model::ResourceKey::Service(it) if it.name().ends_with("-isthmus-dns"));
-            if seen != seen.without_silent_stream(now) && state.service_definition_keys().any(is_public) {
+            if self.shared.reports_silence.load(Ordering::Relaxed) {
                 seen = seen.without_silent_stream(now);
             }
             let recorded = state.region_statuses().find(|status| status.region == self.peer);

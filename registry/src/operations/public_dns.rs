@@ -41,6 +41,7 @@ pub(crate) async fn serve_public_zone(
 ) -> io::Result<()> {
     let tasks = &context.tasks;
     let server = start_public_dns_server(&config, tasks, metrics).await?;
+    context.federation.report_silent_peers();
     let (names, wanted) = watch::channel(BTreeSet::new());
     let (addresses, resolved) = watch::channel(ResolvedNames::new());
     tasks.spawn_until_shutdown(

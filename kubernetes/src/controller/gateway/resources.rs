@@ -144,7 +144,9 @@ impl<'a> GatewayResources<'a> {
         let is_listed = service.is_some_and(|it| settings.public_services.contains(&it.to_string()));
 
         let mut settings = settings.clone();
-        if is_listed && settings.service.kind == IngressServiceType::LoadBalancer && !public.is_empty() {
+        if !is_listed {
+            settings.config.remove("public_addresses");
+        } else if settings.service.kind == IngressServiceType::LoadBalancer && !public.is_empty() {
             settings
                 .config
                 .entry("public_addresses".to_owned())
@@ -337,6 +339,13 @@ mod tests {
             let settings = GatewayResources::new(&gateway).add_public_addresses(&settings, &addresses);
             assert_eq!(settings.config.get("public_addresses"), expected.as_ref());
         }
+        let shared = serde_json::from_value(json!({"config": {"public_addresses": ["192.0.2.1"]}})).unwrap();
+        assert!(
+            GatewayResources::new(&gateway)
+                .add_public_addresses(&shared, &[])
+                .config
+                .is_empty()
+        );
     }
 
     #[test]
