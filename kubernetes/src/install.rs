@@ -6,6 +6,7 @@ mod template;
 mod values;
 
 use mesh::identity::system::NAMESPACE;
+use mesh::{dns::public::PublicDnsConfig, ops::ConfigSection};
 use serde_json::json;
 use thiserror::Error;
 
@@ -98,7 +99,28 @@ pub fn render_manifests(values: &ChartValues) -> Result<String, InstallError> {
             text.push_str(rendered.trim_start());
         }
     }
+    check_public_dns(&scope["Values"]["publicDns"]).map_err(InstallError::Refused)?;
     Ok(text)
+}
+
+/// Finds what the chart's schema cannot, and would keep the registry from starting.
+fn check_public_dns(values: &serde_json::Value) -> Result<(), String> {
+    if values["zone"].as_str().is_none_or(str::is_empty) {
+        return Ok(());
+    }
+    let keys = [
+        ("zone", "zone"),
+        ("name_servers", "nameServers"),
+        ("services", "services"),
+        ("ttl", "ttl"),
+    ];
+    let table = keys.map(|(key, name)| format!("{key} = {}\n", values[name])).concat() + "listen = '0.0.0.0:53'";
+    let section = ConfigSection::parse(&table).map_err(|error| format!("publicDns: {error}"))?;
+    drop(PublicDnsConfig::read(&section));
+    let describe = |error: &String| format!("publicDns.{}", error.replacen("name_servers", "nameServers", 1));
+    section
+        .finish()
+        .map_err(|errors| Vec::from_iter(errors.0.iter().map(describe)).join("\n"))
 }
 
 #[cfg(test)]
@@ -185,6 +207,24 @@ mod tests {
         assert_eq!(added, budgets.iter().collect::<Vec<_>>());
         let nodes = |objects: &ObjectsByName| objects["StatefulSet isthmus-registry"]["spec"]["replicas"].clone();
         assert_eq!((nodes(&plain), nodes(&safe)), (1.into(), 3.into()));
+    }
+
+    #[test]
+    fn public_zone_that_the_registry_would_reject_is_refused() {
+        let mut values = ChartValues::default();
+        for assignment in [
+            "region=eu",
+            "publicDns.zone=app.test",
+            r#"publicDns.nameServers=["ns.app.test"]"#,
+            r#"publicDns.services=["public-isthmus-dns.shop"]"#,
+        ] {
+            values.set(assignment).unwrap();
+        }
+        let error = render_manifests(&values).unwrap_err().to_string();
+        assert!(
+            error.starts_with("publicDns.nameServers: ns.app.test is in the zone"),
+            "{error}"
+        );
     }
 
     #[test]

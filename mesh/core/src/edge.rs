@@ -29,8 +29,8 @@ pub use frontend::{GATEWAY_NAME_LABEL, GatewaySelector, list_gateways};
 pub use listener::{ClientValidation, EdgeListener, EdgePort, PortProtocol};
 #[doc(hidden)]
 pub use public::{
-    PUBLIC_SERVICE_PORT, PUBLIC_TARGET_LABEL, PublicHost, PublicHostPlanner, PublicHosts, PublicTarget,
-    build_host_labels, is_in_zone, parse_domain_name,
+    PUBLIC_SERVICE_PORT, PublicHost, PublicHostPlanner, PublicHosts, PublicTarget, build_host_labels, is_in_zone,
+    parse_domain_name,
 };
 pub use review::{GatewayReviewer, INGRESS_WARNING_PREFIX};
 pub use rule::EdgeRule;

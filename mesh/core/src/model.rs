@@ -25,7 +25,9 @@ pub use crate::names::{
 pub use change::{CatalogResource, CatalogUpdate, ResourceKey};
 #[doc(hidden)]
 pub use endpoint::service_state_label;
-pub use endpoint::{Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, READINESS_LABEL};
+pub use endpoint::{
+    Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, PUBLIC_TARGET_LABEL, READINESS_LABEL,
+};
 pub use export::{Export, ExportAudience, ImportPolicy};
 pub use foreign_domain::ForeignTrustDomain;
 pub use label_limit::{LABELS_MAX, fit_labels};

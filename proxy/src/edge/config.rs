@@ -8,8 +8,8 @@ use std::{
 };
 
 use mesh::{
-    edge::{GATEWAY_CLASS, GatewaySelector, PUBLIC_TARGET_LABEL, PublicTarget},
-    model::{ServiceAccount, ServiceName},
+    edge::{GATEWAY_CLASS, GatewaySelector, PublicTarget},
+    model::{PUBLIC_TARGET_LABEL, ServiceAccount, ServiceName},
     ops::{ConfigErrors, ConfigSection},
     rules::IpRange,
 };

@@ -73,12 +73,12 @@ impl EdgeHealth {
             .collect()
     }
 
-    fn find_failure(&self, now: Timestamp) -> Option<&'static str> {
+    fn find_failure(&self, pending: &[&str], now: Timestamp) -> Option<&'static str> {
         let Some((state, id)) = self.started.get() else {
             return Some("starting");
         };
         let failure = find_health_failure(
-            &self.ready.pending(),
+            pending,
             self.check_listeners(state, now)
                 .iter()
                 .filter(|(_, can_serve)| *can_serve)
@@ -103,7 +103,10 @@ impl EdgeHealth {
     pub(super) fn derive_endpoint_state(&self, now: Timestamp) -> EndpointState {
         let is_out =
             |(state, id): &(Arc<EdgeState>, WorkloadId)| state.runtime.views.load().is_ingress_out(id.as_str(), now);
-        match self.find_failure(now) {
+        // The state is part of the registration, so it cannot wait for that.
+        let mut pending = self.ready.pending();
+        pending.retain(|it| *it != "registered");
+        match self.find_failure(&pending, now) {
             Some(EVACUATED) if self.started.get().is_some_and(is_out) => EndpointState::Serving,
             None | Some(EVACUATED) => EndpointState::Ready,
             Some(DRAINING) => EndpointState::Draining,
@@ -113,7 +116,7 @@ impl EdgeHealth {
 
     pub(super) fn routes(&self) -> Router {
         let health = self.clone();
-        let handle_health = async move || match health.find_failure(clock::wall()) {
+        let handle_health = async move || match health.find_failure(&health.ready.pending(), clock::wall()) {
             None => (StatusCode::OK, "ok\n".to_owned()),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         };

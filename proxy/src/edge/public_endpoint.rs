@@ -4,11 +4,12 @@ use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use mesh::{
     edge::{CompiledGateway, PUBLIC_SERVICE_PORT, build_host_labels},
-    model::{Protocol, ServiceName},
-    runtime::clock,
+    model::{EndpointState, Protocol, ServiceName},
+    runtime::{clock, handover::add_takeover_conditions},
     subscribe::{LeaseAttachment, LeaseHolder},
 };
 use proto::registry::v1 as pb;
+use tokio::sync::watch;
 use tracing::warn;
 
 use super::{health::EdgeHealth, state::EdgeState};
@@ -41,10 +42,18 @@ pub(super) async fn report_public_endpoint(
     health: EdgeHealth,
 ) {
     let (mut seen, mut reported) = (None::<Arc<CompiledGateway>>, None);
+    // Resolvers would remember even a short absence during a hot restart.
+    let (last_state, last) = watch::channel(EndpointState::Unhealthy);
+    add_takeover_conditions(move || {
+        let is_out = *last.borrow() == EndpointState::Unhealthy;
+        Vec::from_iter(is_out.then(|| "its place in public DNS".to_owned()))
+    });
     loop {
+        let endpoint_state = health.derive_endpoint_state(clock::wall());
         let gateway = Arc::clone(&state.gateway.load());
         if seen.as_ref().is_none_or(|seen| !Arc::ptr_eq(seen, &gateway)) {
-            let hosts = build_host_labels(gateway.listeners().flat_map(|it| gateway.hosts(it)));
+            let routed = gateway.listeners().filter(|it| gateway.has_routes(it));
+            let hosts = build_host_labels(routed.flat_map(|it| gateway.hosts(it)));
             if reported.as_ref() != Some(&hosts) {
                 let (labels, left_out) = reported.insert(hosts).clone();
                 if left_out > 0 {
@@ -61,7 +70,8 @@ pub(super) async fn report_public_endpoint(
             }
             seen = Some(gateway);
         }
-        attachment.set_state(health.derive_endpoint_state(clock::wall()));
+        attachment.set_state(endpoint_state);
+        last_state.send_replace(endpoint_state);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

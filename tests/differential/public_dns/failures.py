@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from differential.checks import eventually, expect, list_findings
-from differential.mesh import Daemon, Process, fetch_page, wait_until
+from differential.mesh import Daemon, Process, fetch_page, run_program, wait_until
 from differential.public_dns.site import INGRESSES, NAME_SERVERS, SECOND_NODE, SHOP, TTL, Site, dig, visit
 
 EU, US = INGRESSES["eu"], INGRESSES["us"]
@@ -62,6 +62,16 @@ def check_drain_and_drill(site: Site) -> None:
         drill.wait_ready(lambda: all(dig(server, SHOP).data == [US] for server in SERVERS))
         drill.stop(signal.SIGINT)
     site.wait_for(NAME_SERVERS["us"], SHOP, EU)
+
+
+def check_hot_restart(site: Site) -> None:
+    send_users_to(site, "eu")
+    log = site.regions["eu"].registry.log
+    changes = log.read_text().count("public zone changed")
+    for _ in range(3):
+        run_program(site.isthmus, "hot-restart", site.ingresses["eu"].pid)
+    assert changes > 0
+    expect("changes of the zone", log.read_text().count("public zone changed"), changes)
 
 
 def check_dark_region(site: Site) -> None:

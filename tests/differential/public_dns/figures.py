@@ -2,13 +2,14 @@
 
 import os
 import re
+import statistics
 from pathlib import Path
 
 from differential.checks import expect
 from differential.mesh import Daemon, Service, allocate_port, require_tools, run_program
 from differential.public_dns.site import SHOP, ZONE, Site, build_gateway, dig, format_public_dns
 
-SECONDS = 5
+SECONDS, ROUNDS = 3, 5
 ADDRESS, PUBLIC, COREDNS, NSD = "127.80.4.1", "127.53.4.1", "127.53.4.2", "127.53.4.3"
 MESH_NAME = "pay.shop.svc.clusterset.local"
 
@@ -45,11 +46,14 @@ def compare_servers(site: Site) -> None:
     corefile = f"{ZONE} {{\n  bind {COREDNS}\n  file {site.directory / 'nsd.zone'}\n}}\n"
     coredns = site.start_server("coredns", COREDNS, ZONE, corefile, "coredns", "-conf")
 
-    own = {
-        "mesh name": measure(site, registry, "127.0.0.1", mesh_port, MESH_NAME),
-        "public name": measure(site, registry, PUBLIC, 53, SHOP),
+    servers = {
+        "mesh name": (registry, "127.0.0.1", mesh_port, MESH_NAME),
+        "public name": (registry, PUBLIC, 53, SHOP),
+        "CoreDNS": (coredns, COREDNS, 53, SHOP),
+        "NSD": (nsd, NSD, 53, SHOP),
     }
-    others = {"CoreDNS": measure(site, coredns, COREDNS, 53, SHOP), "NSD": measure(site, nsd, NSD, 53, SHOP)}
-    for name, rate in (own | others).items():
+    rounds = [{name: measure(site, *it) for name, it in servers.items()} for _ in range(ROUNDS)]
+    rates = {name: statistics.median(it[name] for it in rounds) for name in servers}
+    for name, rate in rates.items():
         print(f"       {name:<12} {rate:>9,.0f} queries per CPU second")
-    assert min(own.values()) >= 2 * others["CoreDNS"], "the bar is twice CoreDNS"
+    assert min(rates["mesh name"], rates["public name"]) >= 2 * rates["CoreDNS"], "the bar is twice CoreDNS"

@@ -18,6 +18,7 @@ GROUPS: Groups[Site] = {
         "flood": protocol.check_flood,
         "evacuation": failures.check_evacuation,
         "drain-and-drill": failures.check_drain_and_drill,
+        "hot-restart": failures.check_hot_restart,
         "last-resort": failures.check_last_resort,
         "dark-region": failures.check_dark_region,
         "no-quorum": failures.check_no_quorum,

@@ -201,6 +201,12 @@ impl CompiledGateway {
         !listener.redirects_to_https && rules.any(|rule| !rule.entry.targets.is_empty())
     }
 
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_routes(&self, listener: &EdgeListener) -> bool {
+        self.tables.get(listener.table).is_some_and(|hosts| !hosts.is_empty())
+    }
+
     /// Iterates over the host names and wildcards of a listener and its routes.
     pub fn hosts<'a>(&'a self, listener: &'a EdgeListener) -> impl Iterator<Item = &'a str> {
         let routed = self.tables.get(listener.table).into_iter().flat_map(OrdMap::keys);

@@ -11,7 +11,7 @@ use std::{
 
 use super::{GatewaySelector, hostname::normalize_host};
 use crate::{
-    model::{Endpoint, EndpointId, Locality, RegionId, ServiceName, Timestamp},
+    model::{Endpoint, EndpointId, Locality, PUBLIC_TARGET_LABEL, RegionId, ServiceName, Timestamp},
     route::{
         ClientAttributes, HealthObservations, HealthState, PlanAvailability, RankReason, RouteQuery, RouteSource,
         build_plan, eject::FailureKind,
@@ -19,8 +19,6 @@ use crate::{
     view::{ServiceEntry, View},
 };
 
-/// The label that holds an ingress's [`PublicTarget`].
-pub const PUBLIC_TARGET_LABEL: &str = "isthmus.dev/public-address";
 /// The port of the ingresses' service. Nothing connects to it.
 pub const PUBLIC_SERVICE_PORT: u16 = 443;
 /// The labels whose key starts with this hold host names, separated by spaces.
@@ -172,11 +170,14 @@ impl<'a> PublicIngress<'a> {
             hosts,
         })
     }
+}
 
-    fn serves(&self, key: &str) -> bool {
-        let wildcards = key.match_indices('.').map(|(at, _)| &key[at..]);
-        wildcards.chain([key]).any(|it| self.hosts.contains(it))
-    }
+/// The ingresses with the most specific match. A wider wildcard elsewhere may be a listener that lacks the route.
+fn find_serving<'a>(ingresses: &'a [PublicIngress<'a>], key: &str) -> Vec<&'a PublicIngress<'a>> {
+    let wildcards = key.match_indices('.').map(|(at, _)| &key[at..]);
+    let having = |host: &str| Vec::from_iter(ingresses.iter().filter(|it| it.hosts.contains(host)));
+    let mut matches = [key].into_iter().chain(wildcards).map(having);
+    matches.find(|it| !it.is_empty()).unwrap_or_default()
 }
 
 /// The ingresses whose state is not current.
@@ -236,7 +237,7 @@ impl PublicHostPlanner {
             let keys = keys.filter(|key| is_in_zone(key, &self.zone) || covers_zone(key));
             let mut by_ingresses = BTreeMap::new();
             for key in keys.chain([self.zone.as_str()]).collect::<BTreeSet<_>>() {
-                let serving: Vec<_> = ingresses.iter().filter(|it| it.serves(key)).collect();
+                let serving = find_serving(&ingresses, key);
                 if !serving.is_empty() && !hosts.contains_key(key) {
                     let ids: Vec<_> = serving.iter().map(|it| &it.endpoint.id).collect();
                     let plan = || plan_host(view, &entry, &serving, &unconfirmed, now).unwrap_or_default();

@@ -12,6 +12,8 @@ use crate::spiffe::SpiffeId;
 
 /// The label in which the shared proxy names the address of the pod behind an endpoint or client.
 pub const FRONTED_ADDRESS_LABEL: &str = "isthmus.dev/fronted-address";
+/// The label that holds the public addresses of an ingress, or the name of its load balancer.
+pub const PUBLIC_TARGET_LABEL: &str = "isthmus.dev/public-address";
 /// The label of an endpoint whose state follows Kubernetes' EndpointSlices instead of its proxy's health checks.
 pub const READINESS_LABEL: (&str, &str) = ("isthmus.dev/readiness", "kubernetes");
 

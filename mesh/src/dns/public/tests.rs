@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     dns::tests::{build_test_endpoint, build_test_view, evacuation_override},
-    edge::{PUBLIC_SERVICE_PORT, PUBLIC_TARGET_LABEL, PublicHostPlanner, PublicTarget, build_host_labels},
-    model::{CatalogResource, ConfigObject, Endpoint, EndpointState, ObjectId, Timestamp},
+    edge::{PUBLIC_SERVICE_PORT, PublicHostPlanner, PublicTarget, build_host_labels},
+    model::{CatalogResource, ConfigObject, Endpoint, EndpointState, ObjectId, PUBLIC_TARGET_LABEL, Timestamp},
     ops::ConfigSection,
 };
 
@@ -161,7 +161,7 @@ fn names_exist_as_the_gateways_have_them() {
         ("w.app.test", A, "NoError"),
         ("eu.app.test", NS, "NoError"),
         ("x.y.w.app.test", A, "192.0.2.1"),
-        ("one.w.app.test", A, "192.0.2.1"),
+        ("one.w.app.test", A, "lb.cloud.test."),
         ("us.app.test", TXT, "lb.cloud.test."),
         ("ns.eu.app.test", A, "192.0.2.53"),
         ("app.test", NS, "ns.eu.app.test. ns.other.test."),
@@ -190,7 +190,7 @@ fn load_balancers_share_the_queries_and_are_no_alias_for_the_zone() {
     let targets = [("eu-1", "a.cloud.test"), ("eu-2", "b.cloud.test")];
     let zone = build_zone(targets.map(|(id, target)| build_ingress(id, target, &[SHOP, "app.test"])));
     assert!(count_responses(&zone, "a.cloud.test.").abs_diff(50) <= 2);
-    assert_eq!(resolve(&zone, "app.test", RecordType::A, 0), "NoError");
+    assert_eq!(resolve(&zone, "app.test", RecordType::A, 0), "ServFail");
     assert!(resolve(&zone, "app.test", RecordType::SOA, 0).starts_with("ns.eu.app.test. hostmaster.app.test. 1 "));
 }
 
@@ -287,4 +287,15 @@ fn invalid_settings_name_the_key_and_the_fix() {
     ] {
         assert!(PublicTarget::parse(invalid).is_err(), "{invalid}");
     }
+}
+
+#[test]
+fn ipv6_users_go_to_the_regions_that_have_it() {
+    let resources = vec![
+        build_ingress("eu-1", "192.0.2.1,2001:db8::1", &[SHOP]).into(),
+        build_ingress("us-1", "192.0.2.2", &[SHOP]).into(),
+        build_policy(json!({"weights": {"eu": 50, "us": 50}})),
+    ];
+    let zone = TestNode::new().build_zone(resources, "", 0);
+    assert!((0..100).all(|at| resolve(&zone, SHOP, RecordType::AAAA, at) == "2001:db8::1"));
 }

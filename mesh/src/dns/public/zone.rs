@@ -50,6 +50,8 @@ pub struct PublicZone {
     soa: Vec<u8>,
     /// The addresses of the name servers, with their owners' names.
     glue: Vec<Vec<u8>>,
+    /// The zone's own name leads to a load balancer whose addresses are unknown.
+    is_apex_unresolved: bool,
 }
 
 fn encode_name(name: &str) -> Vec<u8> {
@@ -96,7 +98,10 @@ impl PublicZone {
             for (share, target) in &host.choices {
                 let by_type = match target {
                     PublicTarget::Addresses(addresses) => encode_addresses(addresses, ttl),
-                    PublicTarget::Name(_) if *key == config.zone => Vec::new(),
+                    PublicTarget::Name(_) if *key == config.zone => {
+                        zone.is_apex_unresolved = true;
+                        Vec::new()
+                    }
                     PublicTarget::Name(name) => {
                         vec![(TYPE_CNAME, vec![encode_record(TYPE_CNAME, ttl, &encode_name(name))])]
                     }
@@ -186,7 +191,9 @@ impl PublicZone {
         // The length of a label is never a capital letter.
         lowercase.make_ascii_lowercase();
         let name = &*lowercase;
-        if self.origin.is_empty() {
+        // Resolvers would keep an empty response, but after a failure they ask another server.
+        let is_unresolved = self.is_apex_unresolved && *name == *self.origin && matches!(kind, TYPE_A | TYPE_AAAA);
+        if self.origin.is_empty() || is_unresolved {
             return ResponseCode::ServFail;
         }
         if !list_suffixes(name).any(|suffix| *suffix == *self.origin) {
@@ -200,9 +207,13 @@ impl PublicZone {
         let responses = exact.filter(|it| !it.is_empty()).or_else(find_wildcard);
         let draw = sequence.wrapping_mul(SEQUENCE_STEP);
         let chosen = responses.and_then(|all| all.iter().find(|it| draw < it.threshold).or(all.last()));
-        // ANY gets one set (RFC 8482).
-        let mut sets = chosen.into_iter().flat_map(|it| &it.by_type);
-        let Some((found, records)) = sets.find(|(it, _)| *it == kind || *it == TYPE_CNAME || kind == TYPE_ANY) else {
+        // ANY gets one set (RFC 8482). If the chosen region lacks an address family, another in use may have it.
+        let mut sets = chosen
+            .into_iter()
+            .chain(responses.into_iter().flatten())
+            .flat_map(|it| &it.by_type);
+        let is_alias = chosen.is_some_and(|it| matches!(it.by_type[..], [(TYPE_CNAME, _)]));
+        let Some((found, records)) = sets.find(|(it, _)| *it == kind || is_alias || kind == TYPE_ANY) else {
             let origin_at = (HEADER_BYTES + name.len() - self.origin.len()) as u16;
             out.extend((0xc000 | origin_at).to_be_bytes());
             out.extend_from_slice(&self.soa);
