@@ -4,6 +4,7 @@
 mod assess;
 mod evidence;
 mod findings;
+mod setup;
 #[cfg(test)]
 mod tests;
 
@@ -12,6 +13,7 @@ use proto::admin::v1 as pb;
 pub use assess::assess_service;
 pub use evidence::{QUIET_REQUESTS_MAX, RegionEvidence, ServiceEvidence, SingleActiveEvidence};
 pub use findings::{has_failing_share, is_failing, is_hanging};
+pub use setup::find_misconfiguration;
 
 /// The values of `ServiceHealth.state`.
 pub mod state {
@@ -45,7 +47,7 @@ pub enum ProblemCause {
     RateLimited,
     Overloaded,
     Slow,
-    HeadlessWriter,
+    Misconfigured,
     Evacuated,
 }
 
@@ -63,7 +65,7 @@ impl ProblemCause {
             Self::RateLimited => "rate-limited",
             Self::Overloaded => "overloaded",
             Self::Slow => "slow",
-            Self::HeadlessWriter => "headless-writer",
+            Self::Misconfigured => "misconfigured",
             Self::Evacuated => "evacuated",
         }
     }

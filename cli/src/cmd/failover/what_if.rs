@@ -206,13 +206,16 @@ fn suggest_next_commands(prediction: &pb::Prediction) -> String {
         warning => {
             // A small drill shows the capacity with little risk.
             let is_unproven = warning.is_some_and(|problem| problem.cause == "unproven");
-            let percent = if is_unproven { "10" } else { "" };
+            let mut problems = prediction.services.iter().flat_map(|it| &it.problems);
+            let has_writer = problems.any(|it| it.cause == "promote");
+            let percent = if is_unproven && !has_writer { "10" } else { "" };
             let flags = [
                 ("region", &*scope.region),
                 ("cluster", &*scope.cluster),
                 ("zone", &*scope.zone),
                 ("service", &*scope.service),
                 ("percent", percent),
+                ("promote", if has_writer { "COMMAND -- TEST" } else { "" }),
             ];
             let flags = flags.into_iter().filter(|(_, value)| !value.is_empty());
             let flags = flags.map(|(flag, value)| format!("--{flag} {value}"));

@@ -105,7 +105,7 @@ impl<'a> ServiceAssessment<'a> {
         // Without any endpoint, one failed request is no stray.
         let is_unserved = self.named_regions().all(|(_, region)| region.ready == 0) && unrouted.failures() > 0;
         let affects_clients = |cause: ProblemCause, finding: &Finding| {
-            is_unserved && cause == ProblemCause::NoEndpoints
+            (is_unserved || self.evidence.lacks_writer) && cause == ProblemCause::NoEndpoints
                 || is_significant(finding.failed, total)
                 || is_significant(failed, total) && Some(finding.failed) == largest
         };
@@ -144,23 +144,18 @@ impl<'a> ServiceAssessment<'a> {
         let mut findings = RegionFindings::default();
         let own = self.evidence.regions.get(&self.evidence.own_region);
         let is_own = name == self.evidence.own_region;
+        if let Some(text) = self.evidence.misconfiguration.as_ref().filter(|_| is_own) {
+            findings.add(ProblemCause::Misconfigured, text.clone(), None);
+        }
         let single = self.evidence.single_active.as_ref();
-        if let Some(SingleActiveEvidence {
-            active,
-            others,
-            is_headless,
-        }) = single
-        {
+        if let Some(SingleActiveEvidence { active, others }) = single {
             if active.locality.region.as_str() != name {
                 return findings;
             }
-            if *is_headless {
-                let text = "it is single-active but headless, so its clients would stay with a demoted endpoint";
-                findings.add(ProblemCause::HeadlessWriter, text.to_owned(), None);
-            }
             for other in others {
-                let (id, region) = (&other.id, &other.locality.region);
-                let text = format!("{id} in {region} passes its check too, while clients use {}", active.id);
+                let [other, active] =
+                    [other, active].map(|it| format!("{} ({} in {})", it.id, it.address, it.locality.region));
+                let text = format!("{other} passes its check too, while clients use {active}");
                 findings.add(ProblemCause::MultipleActive, text, None);
             }
         }
@@ -172,6 +167,9 @@ impl<'a> ServiceAssessment<'a> {
             if is_relied_on && (region.is_origin || region.endpoints > 0) {
                 let text = match region.endpoints {
                     0 => "its last endpoint is gone".to_owned(),
+                    _ if self.evidence.lacks_writer => {
+                        "no endpoint is active in any region, so clients wait".to_owned()
+                    }
                     endpoints => format!("0 of {endpoints} endpoints are ready"),
                 };
                 findings.add(ProblemCause::NoEndpoints, text, failover);
@@ -237,6 +235,9 @@ impl<'a> ServiceAssessment<'a> {
 
     /// Says which other regions serve local clients: `us serves 87 %`.
     fn describe_other_regions(&self, except: &str) -> Option<String> {
+        if self.evidence.lacks_writer {
+            return None;
+        }
         let served = self.named_regions().filter(|(name, _)| *name != except);
         let mut served: Vec<_> = served
             .map(|(name, region)| (region.local.outcomes().succeeded, name))

@@ -29,6 +29,9 @@ pub struct ServiceEvidence {
     pub regions: BTreeMap<String, RegionEvidence>,
     /// Set for a single-active service that has an active endpoint.
     pub single_active: Option<SingleActiveEvidence>,
+    /// The service is single-active, and no endpoint passes.
+    pub lacks_writer: bool,
+    pub misconfiguration: Option<String>,
 }
 
 /// The endpoints of a single-active service that pass their checks.
@@ -39,13 +42,12 @@ pub struct SingleActiveEvidence {
     pub active: Arc<Endpoint>,
     /// Without those whose state may be long past: in a disconnected region, or with an expired lease.
     pub others: Vec<Arc<Endpoint>>,
-    pub is_headless: bool,
 }
 
 impl SingleActiveEvidence {
     #[must_use]
     pub fn find(view: &View, service: &ServiceName) -> Option<Self> {
-        let (service, entry) = view.service(service).filter(|(_, entry)| entry.is_single_active())?;
+        let (_, entry) = view.service(service).filter(|(_, entry)| entry.is_single_active())?;
         let active = Arc::clone(entry.active_endpoint()?);
         let is_current = |it: &Endpoint| {
             let region = &it.locality.region;
@@ -56,11 +58,7 @@ impl SingleActiveEvidence {
             .passing_endpoints()
             .filter(|it| it.id != active.id && is_current(it));
         let others = others.cloned().collect();
-        Some(Self {
-            active,
-            others,
-            is_headless: service.headless,
-        })
+        Some(Self { active, others })
     }
 }
 

@@ -57,6 +57,8 @@ fn build_evidence(facts: &[(&str, Fact)]) -> ServiceEvidence {
         service: "pay.shop".into(),
         own_region: "eu".into(),
         single_active: None,
+        lacks_writer: false,
+        misconfiguration: None,
         window: Duration::from_secs(10),
         look_back: Duration::from_secs(60),
         regions: [("eu", 0), ("us", 80), ("ap", 150)].map(region).into(),

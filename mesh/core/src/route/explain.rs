@@ -252,7 +252,10 @@ fn summarize_plan(target: &RouteTarget, query: &RouteQuery<'_>, plan: &FailoverP
     let single = query.single_active_entry().map(ServiceEntry::active_endpoint);
     match (plan.level, &target.subset) {
         (PlanAvailability::Nobody, _) if single == Some(None) => {
-            format!("{service} is single-active, and none of its {endpoints} endpoints is active; promote one")
+            format!(
+                "{service} is single-active, and no endpoint is active. Before you promote one, look for a primary \
+                 that is in maintenance, is not exported or fails its check"
+            )
         }
         (PlanAvailability::Healthy, _) if single.is_some() => {
             let active = plan

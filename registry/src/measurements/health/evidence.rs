@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
-    health::{RegionEvidence, ServiceEvidence, SingleActiveEvidence},
+    health::{RegionEvidence, ServiceEvidence, SingleActiveEvidence, find_misconfiguration},
     model::{ClusterId, EndpointState, RegionId, ServiceName, Timestamp, View},
     rules::drill_effect::DrillAction,
 };
@@ -61,7 +61,7 @@ impl<'a> EvidenceSource<'a> {
         }
     }
 
-    /// Without requests, the only possible problem is a region that lacks a ready endpoint, or a second active one.
+    /// Without requests, only the catalog can show a problem.
     pub(super) fn may_have_problem(&self, service: &ServiceName) -> bool {
         let clusters = self.state.endpoint_counts().clusters(service);
         let mut regions = self
@@ -72,6 +72,7 @@ impl<'a> EvidenceSource<'a> {
         self.measurements.requests.contains_key(service)
             || !self.is_served_locally(service) && !regions.all(is_served_in)
             || SingleActiveEvidence::find(self.view, service).is_some_and(|it| !it.others.is_empty())
+            || find_misconfiguration(self.view, service).is_some()
     }
 
     fn is_served_locally(&self, service: &ServiceName) -> bool {
@@ -144,6 +145,9 @@ impl<'a> EvidenceSource<'a> {
             window: HEALTH_WINDOW,
             look_back: HEALTH_LOOK_BACK,
             regions,
+            lacks_writer: single_active.is_none()
+                && self.view.entry_of(service).is_some_and(|it| it.is_single_active()),
+            misconfiguration: find_misconfiguration(self.view, service),
             single_active,
         }
     }

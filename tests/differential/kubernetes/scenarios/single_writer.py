@@ -46,4 +46,4 @@ def move_primary(space: Namespace) -> None:
 
     space.add_service("direct", selector={"role": "primary"}, clusterIP="None", ports=[{"name": "tcp", "port": 6379}])
     space.patch("Pod", "a", {"metadata": {"labels": dict.fromkeys(LABEL, "db.direct")}})
-    expect_explanation("the writer's Service is headless", "direct", "headless-writer")
+    expect_explanation("the writer's Service is headless", "direct", "misconfigured")

@@ -34,8 +34,7 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         for problem in &service.problems {
             let (seen, next) = (format_problem(service, problem), suggest_next_step(service, problem));
             if problem.cause == ProblemCause::MultipleActive.as_str() {
-                let next =
-                    "demote the one that clients do not use with the database's manager, and check it for writes";
+                let next = "ask the database's manager which is the primary; save the other's writes, then demote it";
                 findings.add_fault("multiple-active", &seen, next);
             } else if is_unserved && problem.cause == ProblemCause::NoEndpoints.as_str() {
                 findings.add_fault("no-endpoint", &seen, &next);
@@ -134,8 +133,8 @@ fn suggest_next_step(service: &ServiceHealth, problem: &HealthProblem) -> String
         format!(
             "`isthmus why {region} {name}` shows the endpoints that its routes allow; check their proxies, their workload.address, and the network to {region}"
         )
-    } else if is(ProblemCause::HeadlessWriter) {
-        "let clients call a Service that has a cluster IP, and name that one in isthmus.dev/single-active".to_owned()
+    } else if is(ProblemCause::Misconfigured) {
+        "correct it before the next switch of regions".to_owned()
     } else if is(ProblemCause::Evacuated) {
         "isthmus drill list".to_owned()
     } else if is(ProblemCause::Overloaded) {

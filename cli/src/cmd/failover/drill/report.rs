@@ -50,7 +50,7 @@ pub(super) fn build_blocks(run: &pb::DrillRun, rows_max: usize) -> Vec<ReportBlo
             (
                 "Guards",
                 build_guard_table(measured),
-                "none but the default success rate",
+                "no guard but the default success rate",
             ),
         ] {
             let more = table.truncate(rows_max);
@@ -97,7 +97,13 @@ fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
         let pause = pause_ms.map_or("unknown: the test was not seen to pass steadily".to_owned(), |ms| {
             format!("{} without service", format_millis(ms))
         });
-        facts.extend([("promotion", result.to_owned()), ("pause", pause)]);
+        let promotion = match result {
+            "succeeded" => "its command succeeded; nothing moves the primary back".to_owned(),
+            _ => {
+                format!("{result}; the database may be half switched, so check with `isthmus why` that it has a writer")
+            }
+        };
+        facts.extend([("promotion", promotion), ("pause", pause)]);
     }
     if let Some(measured) = &run.measurements {
         if let Some(evacuation) = &spec.evacuate {

@@ -12,7 +12,8 @@ use super::{
 };
 use crate::{
     model::{
-        CatalogUpdate, EndpointId, EndpointState, GatewayId, ObjectId, RegionId, ResourceKey, ServiceName, Timestamp,
+        CatalogUpdate, EndpointId, EndpointState, GatewayId, ObjectId, PUBLIC_TARGET_LABEL, RegionId, ResourceKey,
+        ServiceName, Timestamp,
     },
     route::{
         CandidateRank, EGRESS_GATEWAY_PORT, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate,
@@ -275,6 +276,9 @@ impl<'a> ScenarioPlanner<'a> {
                 format!(
                     "its writer is in {place}, and no standby is known elsewhere; start one and export its services"
                 )
+            }
+            _ if ready.is_some_and(|it| it.endpoint.labels.get(PUBLIC_TARGET_LABEL).is_some()) => {
+                format!("only {place} has ingresses for public DNS; export this service from another region")
             }
             _ if self.scenario.evacuated_percent.is_some() => {
                 format!("only {place} has ready endpoints; if it must stay, a FailoverPolicy can declare it local")
