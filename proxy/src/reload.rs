@@ -16,7 +16,7 @@ use mesh::{
     subscribe::{LeaseAttachment, LeaseHolder, ViewReader},
 };
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tracing::info;
 
 pub(crate) use self::state::CheckedStates;
@@ -85,6 +85,8 @@ pub struct LiveConfig {
     /// Whether the registry accepted the latest configuration. Only updated while `state` is locked.
     status: watch::Sender<RegistrationStatus>,
     targets: ReloadTargets,
+    /// Starts the probes of a single-active service's active endpoint.
+    superseded: Notify,
 }
 
 /// The components that receive configuration changes.
@@ -105,6 +107,7 @@ impl LiveConfig {
             state: Mutex::new(state),
             status: watch::Sender::new(RegistrationStatus::Pending),
             targets,
+            superseded: Notify::new(),
         })
     }
 

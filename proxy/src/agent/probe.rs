@@ -13,8 +13,12 @@ use http::{HeaderMap, Request, StatusCode, header};
 use http_body_util::Full;
 use mesh::runtime::{HyperExecutor, TaskSupervisor};
 use prost::Message;
+use rustix::process::{Pid, Signal, kill_process_group};
 use thiserror::Error;
-use tokio::{net::TcpStream, process::Command};
+use tokio::{
+    net::TcpStream,
+    process::{Child, Command},
+};
 
 pub use crate::config::health_check::{HealthCheckConfig, HealthCheckKind};
 use crate::{client, http::grpc};
@@ -260,6 +264,18 @@ fn is_serving_response(frame: &[u8]) -> bool {
     matches!(frame, [0, 0, 0, 0, 2, 0x08, 1])
 }
 
+/// The leader of a process group. If it still runs when it is dropped, the whole group is killed.
+struct CheckProcess(Child);
+
+impl Drop for CheckProcess {
+    fn drop(&mut self) {
+        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // Fails only if all have exited.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
 async fn run_exec_check(command: &[String]) -> Result<(), ProbeError> {
     let Some((program, arguments)) = command.split_first() else {
         return Ok(());
@@ -269,10 +285,11 @@ async fn run_exec_check(command: &[String]) -> Result<(), ProbeError> {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .kill_on_drop(true)
+        .process_group(0)
         .spawn()
+        .map(CheckProcess)
         .map_err(ProbeError::Spawn)?;
-    let status = child.wait().await.map_err(ProbeError::Spawn)?;
+    let status = child.0.wait().await.map_err(ProbeError::Spawn)?;
     status.success().then_some(()).ok_or(ProbeError::Exit(status))
 }
 

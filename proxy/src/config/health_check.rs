@@ -103,6 +103,7 @@ impl HealthCheckConfig {
     pub(crate) fn read(section: &ConfigSection, app: Option<SocketAddr>) -> Self {
         let kind = section.get_or("kind", "tcp".to_owned());
         let path: Option<String> = read_kind_specific_key(section, "path", "http", &kind);
+        let is_tls = read_kind_specific_key(section, "tls", "http", &kind).unwrap_or(false);
         let service = read_kind_specific_key(section, "service", "grpc", &kind).unwrap_or_default();
         let command: Vec<String> = read_kind_specific_key(section, "command", "exec", &kind).unwrap_or_default();
         let check = match kind.as_str() {
@@ -114,7 +115,7 @@ impl HealthCheckConfig {
                     let error = format!("{path:?} is not a path; write for example \"/healthz\"");
                     section.add_error("path", error);
                 }
-                HealthCheckKind::Http { path, is_tls: false }
+                HealthCheckKind::Http { path, is_tls }
             }
             "grpc" => HealthCheckKind::Grpc { service },
             "exec" => {

@@ -8,6 +8,10 @@ use crate::agent::probe::CheckResult;
 /// How long the active endpoint must be silent before a possibly stale one takes over. After a partition, the catalog can
 /// arrive before the data path works.
 const SILENCE_MIN: Duration = Duration::from_secs(10);
+/// An endpoint that passes beside the active one for longer is stale, and no part of a switchover. A standby gets more time,
+/// because a manager may demote the old primary only later.
+const OVERLAP_MAX: Duration = Duration::from_secs(3);
+const STANDBY_OVERLAP_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum EndpointRole {
@@ -32,21 +36,39 @@ pub(super) struct ActiveClaim {
     pub(super) term: u64,
     /// Remembered, because an endpoint that loses its lease may return with its term.
     highest_rival: u64,
-    /// How the check last failed, unless this endpoint has been active or its rival has answered since.
+    is_outranked: bool,
+    /// How the check last failed, unless this endpoint has been active since.
     failure: CheckResult,
     /// Since the check last failed.
     was_active: bool,
+    overlap: Overlap,
+}
+
+/// What a superseded endpoint has learned from its probes of the active one.
+#[derive(Debug, Default)]
+struct Overlap {
+    first_answer: Option<Duration>,
     silent_since: Option<Duration>,
+    /// A stale endpoint has no term, and outwaits a restart of the active one.
+    is_stale: bool,
 }
 
 impl ActiveClaim {
+    /// A proxy that restarts keeps its term.
+    pub(super) fn adopt_term(&mut self, registered: u64) {
+        if !self.overlap.is_stale {
+            self.term = self.term.max(registered);
+        }
+    }
+
     /// `rivals` is `None` while the service's endpoints are not loaded.
     pub(super) fn update(&mut self, result: CheckResult, rivals: Option<RivalTerms>) {
         self.highest_rival = self.highest_rival.max(rivals.map_or(0, |it| it.highest));
-        let is_outranked = rivals.and_then(|it| it.passing) > Some((self.term, false));
+        let passing = rivals.and_then(|it| it.passing).filter(|(term, _)| *term > 0);
+        self.is_outranked = passing > Some((self.term, false));
         self.role = match result {
-            // A standby that begins to pass was promoted. Anything else may be an old primary that has restarted.
-            CheckResult::Passing if is_outranked && self.failure != CheckResult::Standby => EndpointRole::Superseded,
+            // No check can tell a promotion from a server that has restarted in the wrong role.
+            CheckResult::Passing if self.is_outranked || self.overlap.is_stale => EndpointRole::Superseded,
             CheckResult::Passing => {
                 // Only once: an old primary that learns of its successors one by one must not overtake them.
                 if rivals.is_some() && !(self.role == EndpointRole::Active && self.was_active) {
@@ -61,7 +83,7 @@ impl ActiveClaim {
             }
         };
         if self.role != EndpointRole::Superseded {
-            self.silent_since = None;
+            self.overlap = Overlap::default();
         }
     }
 
@@ -71,19 +93,26 @@ impl ActiveClaim {
         if self.role != EndpointRole::Superseded {
             return;
         }
-        if answers {
-            (self.silent_since, self.failure) = (None, CheckResult::Unknown);
+        let (overlap, was_standby) = (&mut self.overlap, self.failure == CheckResult::Standby);
+        if answers && self.is_outranked {
+            overlap.silent_since = None;
+            let limit = if was_standby { STANDBY_OVERLAP_MAX } else { OVERLAP_MAX };
+            if now >= *overlap.first_answer.get_or_insert(now) + limit {
+                (overlap.is_stale, self.term) = (true, 0);
+            }
             return;
         }
-        let is_long = now >= *self.silent_since.get_or_insert(now) + SILENCE_MIN;
-        if is_long && (is_outdated || !self.was_active) || is_outdated && self.failure == CheckResult::Failing {
+        let is_promoted = was_standby || is_outdated && self.failure == CheckResult::Failing;
+        let is_long = now >= *overlap.silent_since.get_or_insert(now) + SILENCE_MIN;
+        let may_take_turns = self.was_active && self.is_outranked && !is_outdated;
+        if is_promoted && overlap.first_answer.is_none() || is_long && !may_take_turns {
             self.take_next_term();
         }
     }
 
     fn take_next_term(&mut self) {
         self.term = self.term.max(self.highest_rival.saturating_add(1));
-        (self.failure, self.was_active) = (CheckResult::Unknown, true);
+        (self.failure, self.was_active, self.overlap) = (CheckResult::Unknown, true, Overlap::default());
     }
 }
 
@@ -105,9 +134,36 @@ mod tests {
     }
 
     #[test]
-    fn a_promoted_standby_takes_over_at_once() {
-        let claim = claim_after(&[CheckResult::Standby, CheckResult::Passing], 4);
+    fn a_standby_takes_over_only_if_the_active_endpoint_is_silent_or_demoted() {
+        let promoted = || claim_after(&[CheckResult::Standby, CheckResult::Passing], 4);
+        assert_eq!(term_after_probes(promoted(), &[(false, false, 0)]), 5);
+        assert_eq!(term_after_probes(promoted(), &[(true, false, 0), (false, false, 1)]), 0);
+        let mut claim = promoted();
+        for second in [0, 20] {
+            claim.record_probe(true, false, Duration::from_secs(second));
+        }
+        claim.update(CheckResult::Passing, Some(RivalTerms::default()));
         assert_eq!((claim.role, claim.term), (EndpointRole::Active, 5));
+    }
+
+    #[test]
+    fn a_stale_primary_outwaits_a_restart_of_the_active_one() {
+        let mut stale = ActiveClaim::default();
+        let mut step = |rivals: Option<RivalTerms>, second| {
+            stale.update(CheckResult::Passing, rivals.or(Some(RivalTerms::default())));
+            stale.record_probe(true, false, Duration::from_secs(second));
+            stale.term
+        };
+        let steps = [(0, 0), (2, 1), (2, 4), (0, 5), (0, 14), (0, 15)];
+        assert_eq!(
+            steps.map(|(rival, second)| step(passing_rival(rival), second)),
+            [1, 1, 0, 0, 0, 3]
+        );
+
+        let mut restarted = ActiveClaim::default();
+        let passing = Some((0, true));
+        restarted.update(CheckResult::Passing, Some(RivalTerms { highest: 0, passing }));
+        assert_eq!((restarted.role, restarted.term), (EndpointRole::Active, 1));
     }
 
     /// Each probe is whether the rival answers, whether its state is outdated, and the second.
@@ -131,8 +187,11 @@ mod tests {
 
     #[test]
     fn a_superseded_primary_takes_its_clients_back_only_from_a_region_that_stays_dark() {
-        let term =
-            |probes: &[_]| term_after_probes(claim_after(&[CheckResult::Standby, CheckResult::Passing], 1), probes);
+        let term = |probes: &[_]| {
+            let mut claim = claim_after(&[CheckResult::Standby], 1);
+            claim.update(CheckResult::Passing, Some(RivalTerms::default()));
+            term_after_probes(claim, probes)
+        };
         assert_eq!(term(&[(false, false, 0), (false, false, 60)]), 2);
         assert_eq!(term(&[(false, true, 0), (true, true, 9), (false, true, 10)]), 2);
         assert_eq!(term(&[(false, true, 0), (false, true, 10)]), 5);

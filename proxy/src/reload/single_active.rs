@@ -49,17 +49,16 @@ impl LiveConfig {
 
             let claim = state.claims.entry(name.clone()).or_default();
             let previous = claim.role;
-            // A proxy that restarts keeps its term.
-            claim.term = claim.term.max(own.map_or(0, |own| own.active_term()));
+            claim.adopt_term(own.map_or(0, |own| own.active_term()));
             claim.update(result, rivals);
             match claim.role {
                 role if role == previous => {}
                 EndpointRole::Active => info!(service = %name, term = claim.term, "this endpoint is active"),
                 EndpointRole::Standby => info!(service = %name, "this endpoint is a standby"),
-                EndpointRole::Superseded => warn!(
-                    service = %name,
-                    "this endpoint passes its check, but another one is active; demote one of them"
-                ),
+                EndpointRole::Superseded => {
+                    warn!(service = %name, "this endpoint passes its check, but another one is still active");
+                    self.superseded.notify_one();
+                }
             }
             if claim.role != EndpointRole::Active {
                 blocked.insert(name, ServiceBlock::Inactive);
@@ -135,6 +134,7 @@ impl LiveConfig {
             }
             tokio::select! {
                 _ = reloads.changed() => {}
+                () = self.superseded.notified() => {}
                 () = tokio::time::sleep(PROBE_INTERVAL), if !names.is_empty() => {}
             }
         }

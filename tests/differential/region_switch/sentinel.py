@@ -6,15 +6,15 @@ from differential.checks import eventually
 from differential.game_day.deployment import in_parallel
 from differential.game_day.inventory import REGIONS
 from differential.mesh import format_toml
-from differential.region_switch.site import Site
+from differential.region_switch.site import TESTS, Site
 
-ROLE_CHECK = {
-    "kind": "exec",
-    "command": ["sh", "-c", "redis-cli role | grep -qx master"],
-    "interval": "500ms",
-    "timeout": "3s",
-    "unhealthy_after": 1,
-}
+GUIDE = TESTS.parent / "docs/guides/single-writer.md"
+
+
+def build_role_check(member: str) -> dict[str, object]:
+    script = GUIDE.read_text().split("### Redis")[1].split("```")[1].removeprefix("sh\n").replace("$MEMBER", member)
+    command = ["sh", "-c", script]
+    return {"kind": "exec", "command": command, "interval": "500ms", "timeout": "3s", "unhealthy_after": 1}
 
 
 def name_member(region: str) -> str:
@@ -31,7 +31,7 @@ def start_store(site: Site) -> None:
         site.run(f"{region}-registry", "isthmus accounts set db/orders --serves orders.db,members.db")
         site.run(f"{region}-registry", "for it in orders members; do isthmus export $it.db --to all --force; done")
         services = [build_service("members", it, headless=True, health={"kind": "none"}) for it in (6379, 26379)]
-        services.append(build_service("orders", 6379, health=ROLE_CHECK))
+        services.append(build_service("orders", 6379, health=build_role_check(own)))
         flags = "--capture redis --set workload.hostname=redis --label isthmus.dev/single-active=orders".split()
         site.join(machine.name, "proxy", "db/orders", *flags, "--set", f"service={format_toml(services)}")
         site.run(machine.name, f"echo 127.0.0.1 {own} >>/etc/hosts")

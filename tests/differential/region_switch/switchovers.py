@@ -95,13 +95,19 @@ def check_patroni(site: Site, rounds: int) -> None:
 def check_sentinel(site: Site, rounds: int) -> None:
     site.start_regions("db", "web")
     sentinel.start_store(site)
-    check = "option tcp-check\ntcp-check send ROLE\\r\\n\ntcp-check expect string master"
+    check = r"""option tcp-check
+        tcp-check connect
+        tcp-check send "ROLE\r\n"
+        tcp-check expect min-recv 16 string master
+        tcp-check connect port 26379
+        tcp-check send "SENTINEL get-master-addr-by-name main\r\n"
+        tcp-check expect min-recv 16 string-lf redis.%[srv_name]-1"""
     paths = {
         "Isthmus": start_writers(site, "redis", 6379),
         "HAProxy": start_haproxy_writers(site, "redis", 6379, check),
     }
     compare_pauses(paths, rounds, lambda: sentinel.fail_over(site))
-    # Replication is asynchronous, and Sentinel demotes the old primary only seconds after it has promoted the new one.
+    # Replication is asynchronous, and the old primary takes writes until its Sentinel knows the new one.
     acknowledged = {
         name: {call.result for writer in writers for call in writer.read_calls() if call.result}
         for name, writers in paths.items()

@@ -36,10 +36,6 @@ class Database(socketserver.ThreadingTCPServer):
         start = self.failed_checks
         eventually("failed checks", lambda: self.failed_checks >= start + count)
 
-    def wait_until_standby(self) -> None:
-        """Its proxy needs 10 s to rule out a primary that is starting."""
-        self.wait_for_failed_checks(55)
-
 
 class DatabaseHandler(socketserver.StreamRequestHandler):
     server: Database
@@ -53,7 +49,7 @@ class DatabaseHandler(socketserver.StreamRequestHandler):
                     self.server.failed_checks += not self.server.is_primary
                     self.wfile.write(b"HTTP/1.0 %d \r\n\r\n" % (200 if self.server.is_primary else 503))
                     return
-                self.server.writes.append(line.decode().strip())
+                self.server.writes.append(line.decode(errors="replace").strip())
                 self.wfile.write(self.server.name.encode())
 
 

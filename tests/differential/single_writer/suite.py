@@ -3,9 +3,18 @@
 import argparse
 import time
 from functools import partial
+from pathlib import Path
 
-from differential.checks import Groups, add_check_arguments, eventually, expect, expect_refusal, run_checks
-from differential.mesh import run_program
+from differential.checks import (
+    Groups,
+    add_check_arguments,
+    eventually,
+    expect,
+    expect_refusal,
+    list_findings,
+    run_checks,
+)
+from differential.mesh import format_toml, run_program
 from differential.single_writer.site import DB, LABEL, MEMBER, Database, Session, Site, frozen, write
 
 
@@ -47,6 +56,8 @@ def check_waiting(site: Site) -> None:
     site.eu.is_primary = False
     site.eu.wait_for_failed_checks()
     expect("without a promotion", write(site.clients[0]), "closed")
+    health = site.why("us")["health"][0]
+    expect("health", (health["state"], {it["mitigation"] for it in health["problems"]}), ("failing", {""}))
     sessions = [Session(client) for client in site.clients]
     for number, session in enumerate(sessions):
         session.sendall(b"early %d\n" % number)
@@ -109,38 +120,55 @@ def check_without_registry(site: Site) -> None:
         expect("the response", (late.read(), site.eu.writes.count("late")), ("eu", 1))
 
 
+def start_second_writer(site: Site) -> None:
+    """The standby restarts as a primary."""
+    site.us.stop()
+    eventually("the failed check", lambda: "refused" in site.us.proxy.log.read_text())
+    site.us = Database("us", is_primary=True, port=site.us.port)
+    eventually("doctor's finding", lambda: len(list_findings(site, "multiple-active")), 1)
+
+
 def check_two_writers(site: Site) -> None:
-    """Clients follow a promotion at once, and do not return to an old primary, even if it restarts."""
+    """Clients stay with the active endpoint, also during a fault drill, until it is demoted."""
     site.start()
-    site.us.wait_until_standby()
     sessions = [Session(client) for client in site.clients]
-    expect("before", [it.write() for it in sessions], ["eu", "eu"])
-    site.us.is_primary = True
+    start_second_writer(site)
+    site.query("eu", *"drill fault db.shop --errors 100 --no-guards --force --for 13s".split())
+    expect("sessions", [it.write() for it in sessions], ["eu", "eu"])
+    expect("new connections", [write(client) for client in site.clients], ["eu", "eu"])
+    site.eu.is_primary = False
     expect("idle sessions", [it.read() for it in sessions], ["closed", "closed"])
     site.expect_writer("us")
 
-    def has_finding() -> bool:
-        return any(it["name"] == "multiple-active" for it in site.query("eu", "doctor")["findings"])
 
-    eventually("doctor's finding", has_finding)
-    site.eu.stop()
-    eventually("problems", lambda: site.list_problems("eu"), [])
-    # It listens during its crash recovery.
-    restarted = Database("eu", is_primary=False, port=site.eu.port)
-    restarted.wait_for_failed_checks()
-    restarted.is_primary = True
+def check_stale_writer(site: Site) -> None:
+    """Neither a standby that passes nor a restart of the primary's proxy moves a client."""
+    site.start()
+    site.us.is_primary = True
     eventually("problems", lambda: site.list_problems("us"), ["multiple-active"])
-    expect("writers", [write(client) for client in site.clients], ["us", "us"])
-    site.query("us", *"drill fault db.shop --errors 100 --no-guards --force --for 13s".split())
-    site.expect_writer("us")
-    expect("writes to the old primary", restarted.writes, [])
+    time.sleep(32)
+    site.expect_writer("eu")
+    site.restart(site.eu.proxy)
+    site.expect_writer("eu")
+    expect("writes to the stale primary", site.us.writes, [])
+
+
+def check_hanging_command(site: Site) -> None:
+    """A check that times out leaves no process."""
+    site.start_region("eu")
+    pids = site.directory / "pids"
+    pids.touch()
+    health = {"kind": "exec", "command": ["sh", "-c", f"sleep 600 & echo $! >>{pids}; wait"]}
+    service = {"name": "db", "port": 1, "app": "127.0.0.1:1", "health": health}
+    site.start_proxy("eu", "db", "shop", extra_toml=f"service = [{format_toml(service)}]")
+    eventually("checks", lambda: len(pids.read_text().split()) >= 2)
+    first = Path(f"/proc/{pids.read_text().split()[0]}/cmdline")
+    eventually("the first check has ended", lambda: not (first.exists() and first.read_text()))
 
 
 def check_dark_region(site: Site, has_standby_restarted: bool) -> None:
     """`us` keeps the last state of `eu`, whose primary returns as it was."""
     site.start()
-    if not has_standby_restarted:
-        site.us.wait_until_standby()
     client, eu = site.clients[1], site.regions["eu"]
     pooled = Session(client)
     expect("before", pooled.write(), "eu")
@@ -182,6 +210,8 @@ def check_reports(site: Site) -> None:
     assert "until a standby is promoted" in site.try_cli("eu", "evacuate", "eu", "--reason", "test", "--force").stderr
     eventually("problems", lambda: site.list_problems("us"), ["evacuated"])
     expect("during the evacuation", [pooled.write(), write(site.clients[0])], ["eu", "eu"])
+    site.cli("us", "unexport", "db.shop")
+    eventually("doctor", lambda: "isthmus export db.shop --to eu" in site.try_cli("us", "doctor").stdout)
 
 
 def check_configuration(site: Site) -> None:
@@ -195,6 +225,9 @@ def check_configuration(site: Site) -> None:
     manager = Database("manager", is_primary=True)
     site.add_database("eu", False, LABEL, health=f", port = {manager.port}")
     eventually("a check on another port", lambda: [it["reason"] for it in site.why("eu")["candidates"]], ["active"])
+    site.start_region("us")
+    secure = site.add_database("us", True, LABEL, health=", tls = true")
+    eventually("a check with TLS", lambda: "https://" in secure.proxy.log.read_text())
 
 
 GROUPS: Groups[Site] = {
@@ -212,7 +245,10 @@ GROUPS: Groups[Site] = {
         "maintenance": check_maintenance,
         "without-registry": check_without_registry,
         "configuration": check_configuration,
-    }
+        "hanging-command": check_hanging_command,
+    },
+    # A probe must be answered within 0.7 s, and a proxy must restart within 10 s.
+    "idle-machine": {"stale-writer": check_stale_writer},
 }
 
 

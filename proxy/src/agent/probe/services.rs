@@ -23,9 +23,6 @@ use crate::config::LocalService;
 
 /// Check interval until the application first passes.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(200);
-/// An application is a standby only once it has been up for this long. A primary that recovers from a crash also listens
-/// and fails its check for a while.
-const STANDBY_UPTIME_MIN: Duration = Duration::from_secs(10);
 
 /// The health state of each service port, keyed by service name and port.
 type ServiceHealthStates = BTreeMap<(ServiceName, u16), ServiceHealthState>;
@@ -218,7 +215,6 @@ impl WorkloadHealthChecker {
         let mut reason = String::new();
         let mut has_started = was_healthy;
         let mut verdict = state.map(|state| state.result).unwrap_or_default();
-        let mut down_at = (verdict == CheckResult::Failing || verdict == CheckResult::Unknown).then(clock::now);
         let is_single_active = self.single_active.contains(&service.name);
         let consequence = match service.protocol.is_http() {
             _ if service.publishes_not_ready => "the service stays published (publish_not_ready)",
@@ -229,23 +225,18 @@ impl WorkloadHealthChecker {
         loop {
             let due = clock::now() + service.health.interval;
             // Before the check, so that an application that starts in between does not count as a standby.
-            let may_be_standby = is_single_active && streak.is_healthy == Some(false);
-            let is_listening = may_be_standby && is_listening(service).await;
+            let is_listening = is_single_active && streak.is_healthy == Some(false) && is_listening(service).await;
             let result = if has_started {
                 run_health_check(&service.health, service.app, &self.tasks).await
             } else {
                 self.check_during_startup(due, service).await
             };
             has_started |= result.is_ok() || is_listening;
-            if may_be_standby && !is_listening || result.as_ref().is_err_and(|it| !it.is_response()) {
-                down_at = Some(clock::now());
-            }
-            let is_standby = is_listening && down_at.is_none_or(|at| at.elapsed() >= STANDBY_UPTIME_MIN);
             let changed = streak.record(result.is_ok());
             let before = verdict;
             verdict = match (&result, streak.is_healthy) {
                 (Ok(()), Some(true)) => CheckResult::Passing,
-                (Err(_), Some(false)) if is_standby => CheckResult::Standby,
+                (Err(error), Some(false)) if is_listening && error.is_response() => CheckResult::Standby,
                 (Err(_), Some(false)) => CheckResult::Failing,
                 _ => before,
             };
