@@ -221,17 +221,13 @@ impl OutboundProxy {
         let _ = self.shared.demand.ensure_loaded(service).await;
     }
 
-    /// Whether the active endpoint of a single-active service accepts a connection. A policy or a drill that excludes it is
-    /// no evidence against it. Needs a timeout.
-    pub(crate) async fn probe_active_endpoint(&self, service: &ServiceName, port: u16) -> bool {
-        let Ok(slot) = self.workers[0].local.find_route(&format!("{service}:{port}")).await else {
-            return true;
-        };
-        let route = slot.load();
-        let Some(endpoint) = route.balancer.all_endpoints().next() else {
-            return true;
-        };
-        routing::tunnel::probe_tunnel(&self.shared, &route, endpoint).await
+    /// Whether the active endpoint of a single-active service accepts a connection. `None` if there is no route to it.
+    /// Needs a timeout.
+    pub(crate) async fn probe_active_endpoint(&self, service: &ServiceName, port: u16) -> Option<bool> {
+        let slot = self.workers[0].local.find_route(&format!("{service}:{port}")).await;
+        let route = slot.ok()?.load();
+        let endpoint = route.balancer.all_endpoints().next()?;
+        Some(routing::tunnel::probe_tunnel(&self.shared, &route, endpoint).await)
     }
 
     /// Replaces the configuration. Only values that are read per request take effect.

@@ -178,7 +178,7 @@ async fn serve_inbound_connection(
 /// Serves a connection until it ends or its client loses access. `changed` reports changes of the trust bundles.
 async fn serve_admitted_connection(
     local: &Arc<InboundWorker>,
-    stream: TlsStream<ReadAheadSocket>,
+    mut stream: TlsStream<ReadAheadSocket>,
     admitted: AdmittedConnection,
     changed: watch::Receiver<u64>,
 ) -> Result<(), InboundConnectionError> {
@@ -193,6 +193,10 @@ async fn serve_admitted_connection(
         };
         let service = declared.service.clone();
         if admitted.port.protocol.is_http() {
+            if stream.get_ref().1.alpn_protocol() == Some(ALPN_TUNNEL[0]) {
+                Box::pin(refuse_tunnel(&mut stream, &InboundConnectionError::Blocked)).await;
+                return Err(InboundConnectionError::Blocked);
+            }
             let replaced = wait_until_reconfigured(Arc::clone(shared), declared, admitted.port.clone());
             let caller = InboundHandler::new(local, &service, &admitted.port, origin, edge);
             let called = Some(&service).filter(|_| is_called_by_name(shared, &stream));
@@ -312,7 +316,9 @@ async fn handshake_and_admit(
     let (service, port) = found?;
     let hello = start.client_hello();
     let server_name = hello.server_name().map(Box::from);
-    let (alpn, fallback) = (select_alpn(&hello, port.protocol), read_spillover_alpn(&hello));
+    let is_blocked = || service.is_some_and(|it| shared.service_gate.is_blocked(&it.service));
+    let alpn = select_alpn(&hello, port.protocol, is_blocked);
+    let fallback = read_spillover_alpn(&hello);
     let config = shared.identity.server_config(ClientAuth::Required, alpn);
     let began = clock::now();
     let stream = match start.into_stream(config).into_fallible().await {
@@ -359,12 +365,14 @@ async fn handshake_and_admit(
     Ok((stream, Ok(connection)))
 }
 
-fn select_alpn(hello: &rustls::server::ClientHello<'_>, protocol: Protocol) -> Alpn {
+fn select_alpn(hello: &rustls::server::ClientHello<'_>, protocol: Protocol, is_blocked: impl FnOnce() -> bool) -> Alpn {
     let offered = |token: &[u8]| hello.alpn().into_iter().flatten().any(|other| other == token);
     match protocol.is_http() {
         true if ALPN_MUX.iter().any(|token| offered(token)) => ALPN_MUX,
         true if offered(b"h2") => ALPN_H2,
         true if offered(b"http/1.1") => ALPN_HTTP1,
+        // The proxy of another endpoint probes with a tunnel, whose status tells it of the block.
+        true if offered(ALPN_TUNNEL[0]) && is_blocked() => ALPN_TUNNEL,
         false if offered(ALPN_TUNNEL[0]) => ALPN_TUNNEL,
         _ => ALPN_NONE,
     }

@@ -36,7 +36,9 @@ pub(super) struct ActiveClaim {
     pub(super) term: u64,
     /// Remembered, because an endpoint that loses its lease may return with its term.
     highest_rival: u64,
+    passing_rival: Option<(u64, bool)>,
     is_outranked: bool,
+    has_dropped_term: bool,
     /// How the check last failed, unless this endpoint has been active since.
     failure: CheckResult,
     /// Since the check last failed.
@@ -56,7 +58,7 @@ struct Overlap {
 impl ActiveClaim {
     /// A proxy that restarts keeps its term.
     pub(super) fn adopt_term(&mut self, registered: u64) {
-        if !self.overlap.is_stale {
+        if !self.has_dropped_term {
             self.term = self.term.max(registered);
         }
     }
@@ -65,6 +67,9 @@ impl ActiveClaim {
     pub(super) fn update(&mut self, result: CheckResult, rivals: Option<RivalTerms>) {
         self.highest_rival = self.highest_rival.max(rivals.map_or(0, |it| it.highest));
         let passing = rivals.and_then(|it| it.passing).filter(|(term, _)| *term > 0);
+        if std::mem::replace(&mut self.passing_rival, passing) != passing {
+            (self.overlap.first_answer, self.overlap.silent_since) = (None, None);
+        }
         self.is_outranked = passing > Some((self.term, false));
         self.role = match result {
             // No check can tell a promotion from a server that has restarted in the wrong role.
@@ -79,6 +84,9 @@ impl ActiveClaim {
             CheckResult::Unknown => EndpointRole::Standby,
             CheckResult::Failing | CheckResult::Standby => {
                 (self.failure, self.was_active) = (result, false);
+                if passing.is_some() {
+                    self.drop_term();
+                }
                 EndpointRole::Standby
             }
         };
@@ -89,25 +97,33 @@ impl ActiveClaim {
 
     /// Takes over from an active endpoint that does not answer, whose last state may stay in the view for good. That state
     /// `is_outdated` if its region is disconnected. Without that, two writers that cannot reach each other would take turns.
-    pub(super) fn record_probe(&mut self, answers: bool, is_outdated: bool, now: Duration) {
-        if self.role != EndpointRole::Superseded {
+    /// `answers` is `None` if there is no route to it.
+    pub(super) fn record_probe(&mut self, answers: Option<bool>, is_outdated: bool, now: Duration) {
+        if self.role != EndpointRole::Superseded || answers.is_none() && self.is_outranked && !is_outdated {
             return;
         }
         let (overlap, was_standby) = (&mut self.overlap, self.failure == CheckResult::Standby);
-        if answers && self.is_outranked {
+        if answers == Some(true) && self.is_outranked {
             overlap.silent_since = None;
             let limit = if was_standby { STANDBY_OVERLAP_MAX } else { OVERLAP_MAX };
             if now >= *overlap.first_answer.get_or_insert(now) + limit {
-                (overlap.is_stale, self.term) = (true, 0);
+                overlap.is_stale = true;
+                self.drop_term();
             }
             return;
         }
         let is_promoted = was_standby || is_outdated && self.failure == CheckResult::Failing;
         let is_long = now >= *overlap.silent_since.get_or_insert(now) + SILENCE_MIN;
-        let may_take_turns = self.was_active && self.is_outranked && !is_outdated;
-        if is_promoted && overlap.first_answer.is_none() || is_long && !may_take_turns {
+        // A stale primary may itself be the one that is cut off, and its new term would win afterward.
+        let must_yield = self.is_outranked && (self.was_active && !is_outdated || overlap.is_stale && !was_standby);
+        if is_promoted && overlap.first_answer.is_none() && !overlap.is_stale || is_long && !must_yield {
             self.take_next_term();
         }
+    }
+
+    /// Another endpoint is active, whose term may be lower after a partition or a restart.
+    fn drop_term(&mut self) {
+        (self.term, self.has_dropped_term) = (0, true);
     }
 
     fn take_next_term(&mut self) {
@@ -140,7 +156,7 @@ mod tests {
         assert_eq!(term_after_probes(promoted(), &[(true, false, 0), (false, false, 1)]), 0);
         let mut claim = promoted();
         for second in [0, 20] {
-            claim.record_probe(true, false, Duration::from_secs(second));
+            claim.record_probe(Some(true), false, Duration::from_secs(second));
         }
         claim.update(CheckResult::Passing, Some(RivalTerms::default()));
         assert_eq!((claim.role, claim.term), (EndpointRole::Active, 5));
@@ -151,7 +167,7 @@ mod tests {
         let mut stale = ActiveClaim::default();
         let mut step = |rivals: Option<RivalTerms>, second| {
             stale.update(CheckResult::Passing, rivals.or(Some(RivalTerms::default())));
-            stale.record_probe(true, false, Duration::from_secs(second));
+            stale.record_probe(Some(true), false, Duration::from_secs(second));
             stale.term
         };
         let steps = [(0, 0), (2, 1), (2, 4), (0, 5), (0, 14), (0, 15)];
@@ -170,7 +186,7 @@ mod tests {
     fn term_after_probes(mut claim: ActiveClaim, probes: &[(bool, bool, u64)]) -> u64 {
         claim.update(CheckResult::Passing, passing_rival(4));
         for (answers, is_outdated, second) in probes {
-            claim.record_probe(*answers, *is_outdated, Duration::from_secs(*second));
+            claim.record_probe(Some(*answers), *is_outdated, Duration::from_secs(*second));
         }
         claim.term
     }
@@ -195,6 +211,10 @@ mod tests {
         assert_eq!(term(&[(false, false, 0), (false, false, 60)]), 2);
         assert_eq!(term(&[(false, true, 0), (true, true, 9), (false, true, 10)]), 2);
         assert_eq!(term(&[(false, true, 0), (false, true, 10)]), 5);
+        assert_eq!(
+            term(&[(true, false, 0), (true, false, 3), (false, true, 4), (false, true, 60)]),
+            0
+        );
     }
 
     #[test]
@@ -211,5 +231,24 @@ mod tests {
             claim.update(CheckResult::Passing, Some(RivalTerms { highest, passing }));
         }
         assert_eq!((claim.role, claim.term), (EndpointRole::Superseded, 1));
+    }
+
+    #[test]
+    fn a_missing_route_counts_as_silence_only_for_a_dark_region() {
+        for (is_outdated, term) in [(false, 0), (true, 5)] {
+            let mut claim = claim_after(&[CheckResult::Standby, CheckResult::Passing], 4);
+            claim.record_probe(None, is_outdated, Duration::ZERO);
+            assert_eq!(claim.term, term);
+        }
+    }
+
+    #[test]
+    fn an_old_term_does_not_displace_the_active_endpoint() {
+        let mut claim = ActiveClaim::default();
+        for result in [CheckResult::Failing, CheckResult::Passing] {
+            claim.adopt_term(2);
+            claim.update(result, passing_rival(1));
+        }
+        assert_eq!((claim.role, claim.term), (EndpointRole::Superseded, 0));
     }
 }

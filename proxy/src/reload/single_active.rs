@@ -124,7 +124,8 @@ impl LiveConfig {
                 let (answers, is_outdated) = self.probe_active_endpoint(&view, name).await;
                 let mut state = self.state.lock();
                 let before = state.term_labels();
-                if let Some(claim) = state.claims.get_mut(name) {
+                let is_same_rival = find_active(&view, name) == find_active(&self.targets.views.load(), name);
+                if let Some(claim) = state.claims.get_mut(name).filter(|_| is_same_rival) {
                     claim.record_probe(answers, is_outdated, started.elapsed());
                 }
                 self.review_roles(&mut state);
@@ -141,17 +142,21 @@ impl LiveConfig {
     }
 
     /// Returns whether it answers, and whether its state in the view may be outdated.
-    async fn probe_active_endpoint(&self, view: &View, name: &ServiceName) -> (bool, bool) {
-        let active = view.service(name).and_then(|(_, entry)| entry.active_endpoint());
+    async fn probe_active_endpoint(&self, view: &View, name: &ServiceName) -> (Option<bool>, bool) {
+        let active = find_active(view, name);
         let Some((active, port)) = active.and_then(|it| Some((it, *it.ports.first()?))) else {
-            return (true, false);
+            return (None, false);
         };
         let region = &active.locality.region;
         let peer = view.region_status(region).filter(|_| Some(region) != view.region());
         let round_trip = peer.and_then(|it| it.round_trip);
         let limit = PROBE_TIME + round_trip.unwrap_or_default() * PROBE_ROUND_TRIPS;
         let probe = Box::pin(self.targets.outbound.probe_active_endpoint(name, port));
-        let answers = tokio::time::timeout(limit, probe).await.unwrap_or(false);
+        let answers = tokio::time::timeout(limit, probe).await.unwrap_or(Some(false));
         (answers, active.unverified || peer.is_some_and(|it| !it.connected))
     }
+}
+
+fn find_active<'a>(view: &'a View, name: &ServiceName) -> Option<&'a Arc<Endpoint>> {
+    view.service(name)?.1.active_endpoint()
 }

@@ -80,15 +80,24 @@ def check_unconfirmed_connection(site: Site) -> None:
     expect("the response", (session.read(), "early" in site.eu.writes), ("us", False))
 
 
-def check_waiting_request(site: Site) -> None:
-    site.start_region("eu")
-    database = site.add_database("eu", False, LABEL, protocol="http")
-    client = site.start_proxy("eu", "web", "shop", upstreams=[DB])
-    session = Session(client)
-    session.sendall(b"GET / HTTP/1.1\r\nhost: db.shop\r\n\r\n")
-    database.wait_for_failed_checks()
-    database.is_primary = True
+def check_http(site: Site) -> None:
+    """A request waits for a promotion. Clients follow the next one although the old primary's registry is down."""
+    for region in ("eu", "us"):
+        site.start_region(region)
+    site.peer("eu", "us")
+    eu, us = (site.add_database(region, False, LABEL, protocol="http") for region in site.regions)
+    client = site.start_proxy("us", "web", "shop", upstreams=[DB])
+    eventually("both endpoints", lambda: len(site.why("us")["candidates"]), 2)
+    session, request = Session(client), "GET / HTTP/1.1\r\nhost: db.shop\r\n\r"
+    session.sendall(f"{request}\n".encode())
+    eu.wait_for_failed_checks()
+    eu.is_primary = True
     expect("the status", session.read().split()[1], "200")
+    with frozen(site.regions["eu"].registry):
+        eu.is_primary = False
+        eu.wait_for_failed_checks()
+        us.is_primary = True
+        eventually("the next status", lambda: Session(client).write(request).split()[1:2], ["200"])
 
 
 def check_hot_restart(site: Site) -> None:
@@ -239,7 +248,7 @@ GROUPS: Groups[Site] = {
         "dark-region-restart": partial(check_dark_region, has_standby_restarted=True),
         "failing-endpoint": check_failing_endpoint,
         "unconfirmed-connection": check_unconfirmed_connection,
-        "waiting-request": check_waiting_request,
+        "http": check_http,
         "hot-restart": check_hot_restart,
         "own-health": check_own_health,
         "maintenance": check_maintenance,
