@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::runtime::{Builder, Handle};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::oneshot,
+};
 
 use super::{ExitPolicy, TaskSupervisor};
 
@@ -75,6 +78,18 @@ impl WorkerPool {
             next: Arc::default(),
             tasks: tasks.clone(),
         })
+    }
+
+    /// Runs `start` on a new thread, which keeps serving the sockets and tasks that it creates.
+    #[doc(hidden)]
+    pub async fn start_on_own_thread<T: Send + 'static>(
+        tasks: &TaskSupervisor,
+        start: impl Future<Output = T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (report, started) = oneshot::channel();
+        let pool = Self::start(WorkerConfig::new(NonZeroUsize::MIN), tasks)?;
+        pool.spawn("start", |_| async move { drop(report.send(start.await)) });
+        started.await.map_err(io::Error::other)
     }
 
     #[must_use]

@@ -11,7 +11,7 @@ use mesh::{
         listen::listen_tcp,
     },
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, Readiness},
+    runtime::{ExitPolicy, Readiness, WorkerPool},
 };
 use proto::{
     admin::v1::admin_server::AdminServer,
@@ -200,6 +200,10 @@ pub(super) async fn serve_dns(
         zone: config.node.zone.clone(),
     };
     let (settings, views) = (config.dns.clone(), context.views.clone());
-    let serving = dns::start_dns_server(settings, config.listen.dns, views, from, &context.tasks, metrics);
-    Ok(serving.await.map_err(wrap_listen_error("listen.dns"))?.address)
+    let (listen, tasks, metrics) = (config.listen.dns, context.tasks.clone(), metrics.clone());
+    let start = async move { dns::start_dns_server(settings, listen, views, from, &tasks, &metrics).await };
+    // On the shared runtime, each datagram would also wake an idle thread.
+    let serving = WorkerPool::start_on_own_thread(&context.tasks, Box::pin(start)).await;
+    let serving = serving.map_err(wrap_listen_error("listen.dns"))?;
+    Ok(serving.map_err(wrap_listen_error("listen.dns"))?.address)
 }

@@ -2,8 +2,7 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    num::NonZeroUsize,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
     sync::Arc,
     time::Duration,
 };
@@ -12,7 +11,7 @@ use arc_swap::ArcSwap;
 use metrics::Counter;
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
-    sync::{Semaphore, oneshot},
+    sync::Semaphore,
     time::{sleep, timeout},
 };
 use tracing::{debug, info};
@@ -29,7 +28,7 @@ use crate::{
         server::{REQUEST_BYTES_MAX, bind_udp_and_tcp, udp},
     },
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, TaskSupervisor, WorkerConfig, WorkerPool, clock},
+    runtime::{ExitPolicy, TaskSupervisor, WorkerPool, clock},
 };
 
 /// Each may hold a request of 64 KiB.
@@ -90,18 +89,14 @@ pub async fn start_public_dns_server(
     });
 
     let (listen, served, own_tasks) = (config.listen, Arc::clone(&state), tasks.clone());
-    let (report, bound) = oneshot::channel::<io::Result<SocketAddr>>();
-    // Sockets and tasks belong to the thread that creates them.
     let start = async move {
-        let _ = report.send(bind_udp_and_tcp(listen).await.and_then(|(udp, tcp)| {
-            let (address, critical) = (udp.local_addr()?, ExitPolicy::StopProcess);
-            own_tasks.spawn_until_shutdown("public-dns-udp", critical, serve_udp(udp, Arc::clone(&served)));
-            own_tasks.spawn_until_shutdown("public-dns-tcp", critical, serve_tcp(tcp, served, own_tasks.clone()));
-            Ok(address)
-        })); // the caller may have been canceled
+        let (udp, tcp) = bind_udp_and_tcp(listen).await?;
+        let (address, critical) = (udp.local_addr(), ExitPolicy::StopProcess);
+        own_tasks.spawn_until_shutdown("public-dns-udp", critical, serve_udp(udp, Arc::clone(&served)));
+        own_tasks.spawn_until_shutdown("public-dns-tcp", critical, serve_tcp(tcp, served, own_tasks.clone()));
+        address
     };
-    WorkerPool::start(WorkerConfig::new(NonZeroUsize::MIN), tasks)?.spawn("public-dns", |_| start);
-    let address = bound.await.map_err(io::Error::other)??;
+    let address = WorkerPool::start_on_own_thread(tasks, start).await??;
     info!(%address, zone = config.zone, "public DNS started");
     Ok(PublicDnsServer(state))
 }
