@@ -19,7 +19,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use super::{ExitPolicy, TaskSupervisor};
+use super::{ExitPolicy, Shutdown, TaskSupervisor};
 
 #[doc(hidden)]
 pub use crate::compat::runtime_workers::*;
@@ -46,6 +46,14 @@ impl WorkerConfig {
     #[must_use]
     pub fn new(count: NonZeroUsize) -> Self {
         Self { count, on_idle: || {} }
+    }
+}
+
+struct StopOnDrop(Shutdown);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.trigger();
     }
 }
 
@@ -86,6 +94,13 @@ impl WorkerPool {
         tasks: &TaskSupervisor,
         start: impl Future<Output = T> + Send + 'static,
     ) -> io::Result<T> {
+        // A program that only drops its runtime must get the ports back too.
+        let stop = StopOnDrop(tasks.shutdown().clone());
+        tasks.spawn(
+            "thread-owner",
+            ExitPolicy::Ignore,
+            async move { stop.0.triggered().await },
+        );
         let (report, started) = oneshot::channel();
         let pool = Self::start(WorkerConfig::new(NonZeroUsize::MIN), tasks)?;
         pool.spawn("start", |_| async move { drop(report.send(start.await)) });
