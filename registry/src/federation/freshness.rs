@@ -11,7 +11,7 @@ pub use crate::compat::federation_freshness::*;
 /// Disconnects shorter than this are not committed.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(2);
 /// A peer sends a ping each second, so after this long two are missing. Public DNS cannot wait for the stream's timeout.
-const SILENCE_MAX: Duration = Duration::from_millis(2500);
+const SILENCE_MAX: Duration = Duration::from_millis(2200);
 /// Minimum interval between commits of a changed round-trip time.
 const ROUND_TRIP_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// An unchanged status is still committed this often, so that every node can report its age.
@@ -78,7 +78,7 @@ mod tests {
             heard_at: Some(Timestamp(1_000)),
         };
         let is_connected = |now| seen.without_silent_stream(Timestamp(now)).connected;
-        assert_eq!([0, 3_499, 3_500].map(is_connected), [true, true, false]);
+        assert_eq!([0, 3_199, 3_200].map(is_connected), [true, true, false]);
     }
 
     #[test]

@@ -37,6 +37,8 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_
 const ADDRESSES_PER_ATTEMPT: usize = 8;
 /// How often the observed stream status is compared with the committed one.
 const STATUS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The same while public DNS waits for it.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs one [`PeerLink`] per peer while this node is the leader, until shutdown.
 pub(super) async fn supervise_links(shared: Arc<FederationContext>) {
@@ -178,6 +180,7 @@ impl PeerLink {
             let mut seen = self.slot.observed_status();
             if self.shared.reports_silence.load(Ordering::Relaxed) {
                 seen = seen.without_silent_stream(now);
+                tick.reset_after(SILENCE_CHECK_INTERVAL);
             }
             let recorded = state.region_statuses().find(|status| status.region == self.peer);
             let Some(recorded) = recorded.filter(|recorded| freshness::should_commit(recorded, &seen, now)) else {
