@@ -146,7 +146,7 @@ fn a_standby_that_a_role_label_hides_is_known_from_its_other_service() {
         }
         it.mesh.endpoints[1].service = "front.shop".parse().unwrap();
     });
-    assert_eq!(hidden.summarize("eu 100"), "us 60");
+    assert_eq!(hidden.summarize("eu 100"), "us 60, unproven us");
     let stopped = hidden.with(|it| it.mesh.endpoints[1].state = EndpointState::Unhealthy);
     assert!(stopped.first_problem("eu 100").contains("no standby is known"));
 }
