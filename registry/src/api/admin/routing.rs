@@ -175,8 +175,12 @@ impl AdminHandler {
     }
 }
 
-fn find_endpoint<'a>(view: &'a View, row: &route::ExplanationRow) -> Option<&'a Endpoint> {
-    Some(view.service(&row.service)?.1.endpoints.get(&row.endpoint)?.as_ref())
+fn find_endpoint<'a>(view: &'a View, row: &'a route::ExplanationRow) -> Option<&'a Endpoint> {
+    let own = view.service(&row.service)?.1.endpoints.get(&row.endpoint);
+    // A standby that a role label hides is an endpoint of another service.
+    let mut neighbors = view.services_in(row.service.namespace().as_str());
+    let found = own.or_else(|| neighbors.find_map(|(_, it)| it.endpoints.get(&row.endpoint)));
+    Some(found?.as_ref())
 }
 
 fn list_reached_endpoints<'a>(view: &'a View, rows: &'a [route::ExplanationRow]) -> impl Iterator<Item = &'a Endpoint> {
