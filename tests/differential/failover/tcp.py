@@ -126,7 +126,7 @@ def check_overloaded_home(site: Site) -> None:
     with calls(port, per_second=10) as results:
         wait_for_more(results, 80)
         # The queue from before the limit may outlast those calls on a busy machine.
-        eventually("failures while the limit is learned", lambda: list_failed(wait_for_more(results, 40)), [])
+        assert any(not list_failed(wait_for_more(results, 40)) for _ in range(4)), "the limit is not learned"
         before = len(home.received)
         expect("failed calls", list_failed(wait_for_more(results, 60)), [])
         assert len(home.received) - before >= 12, "the capacity at home is unused"

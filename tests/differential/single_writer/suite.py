@@ -142,7 +142,8 @@ def check_two_writers(site: Site) -> None:
     site.start()
     sessions = [Session(client) for client in site.clients]
     start_second_writer(site)
-    site.query("eu", *"drill fault db.shop --errors 100 --no-guards --force --for 13s".split())
+    report = site.query("eu", *"drill fault db.shop --errors 100 --no-guards --force --for 13s".split())
+    expect("a drill that injects nothing", report["outcome"], "INCONCLUSIVE")
     expect("sessions", [it.write() for it in sessions], ["eu", "eu"])
     expect("new connections", [write(client) for client in site.clients], ["eu", "eu"])
     site.eu.is_primary = False
