@@ -558,4 +558,33 @@ mod tests {
             assert_eq!(chosen.map(|it| it.0), expected, "{kind} {name}");
         }
     }
+
+    #[tokio::test]
+    async fn ambiguous_path_is_served_if_all_readings_are_treated_alike() {
+        let rule = |kind: &str, path: &str, name: &str| {
+            let backends = json!([{"name": name, "port": 80}]);
+            json!({"matches": [{"path": {"type": kind, "value": path}}], "backendRefs": backends})
+        };
+        let mut tagged = rule("PathPrefix", "/tagged", "pay");
+        let change = json!({"remove": ["x-role"]});
+        tagged["filters"] = json!([{"type": "RequestHeaderModifier", "requestHeaderModifier": change}]);
+        let rules = [
+            rule("RegularExpression", "/projects/[^/]+", "pay"),
+            rule("Exact", "/login", "pay"),
+            rule("PathPrefix", "/api", "pay"),
+            rule("PathPrefix", "/admin", "other"),
+            rule("PathPrefix", "/admin/help", "pay"),
+            rule("PathPrefix", "/", "pay"),
+            tagged,
+        ];
+        let gateway = compile("HTTPRoute", &json!(rules));
+        for path in ["/projects/a%2Fb", "/login;jsessionid=1", "//api"] {
+            assert!(find_rule(&gateway, path).is_some(), "{path}");
+        }
+        for path in ["//admin", "/admin;x", "//admin/help;x", "//tagged", "/api/..%2Flogin"] {
+            assert!(find_rule(&gateway, path).is_none(), "{path}");
+        }
+        let narrow = compile("HTTPRoute", &json!([rules[0]]));
+        assert!(find_rule(&narrow, "/projects/a%2Fsecrets").is_none());
+    }
 }

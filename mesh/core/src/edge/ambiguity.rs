@@ -1,10 +1,11 @@
-//! Refuses paths that the ingress and an application could read in different ways. Deterministic, no I/O.
+//! Refuses paths whose possible readings the ingress would treat differently. Deterministic, no I/O.
 
 use std::sync::Arc;
 
 use super::{
     compiled::{CompiledGateway, EdgeDecision},
     listener::EdgeListener,
+    rule::EdgeRule,
 };
 use crate::rules::{
     RequestAttributes,
@@ -15,8 +16,8 @@ impl CompiledGateway {
     /// Routes a request as [`Self::route_request`] does.
     ///
     /// # Errors
-    /// Fails with the reason for a 400 response if an application could read the path as one of another rule, or as one
-    /// outside the prefix that the rule rewrites it to.
+    /// Fails with the reason for a 400 response if an application could read the path as one that is treated differently,
+    /// or as one outside the prefix that the rule rewrites it to.
     pub fn route_unambiguous_request(
         &self,
         port: u16,
@@ -29,6 +30,15 @@ impl CompiledGateway {
         let (EdgeDecision::Rule(rule, _), Some(path)) = (decision, normalized.decoded()) else {
             return Ok(decision);
         };
+        let is_treated_alike = |path: &str| {
+            let other = self.route_request(port, chosen, is_https, &RequestAttributes { path, ..*request });
+            matches!(other, EdgeDecision::Rule(other, _) if has_same_verdict(rule, other))
+        };
+        let is_harmless = || {
+            !has_hidden_parent_segment(request.path)
+                && is_treated_alike(path)
+                && list_readings(request.path).iter().all(|it| is_treated_alike(it))
+        };
         let (rule, decoded) = (&rule.entry.rule, RequestAttributes { path, ..*request });
         let is_ambiguous = match self.route_request(port, chosen, is_https, &decoded) {
             EdgeDecision::Rule(other, _) if Arc::ptr_eq(&other.entry.rule, rule) => false,
@@ -37,7 +47,7 @@ impl CompiledGateway {
             EdgeDecision::Rule(_, Some(test)) => !test.matches(request),
             _ => false,
         };
-        if is_ambiguous {
+        if is_ambiguous && !is_harmless() {
             return Err("the path matches another rule once it is decoded");
         }
         if rule.rewrite.as_ref().is_some_and(|it| it.path.is_some()) && has_hidden_parent_segment(request.path) {
@@ -45,6 +55,43 @@ impl CompiledGateway {
         }
         Ok(decision)
     }
+}
+
+/// Whether a client gains nothing by taking one rule instead of the other. Timeouts and retries may differ.
+fn has_same_verdict(left: &EdgeRule, right: &EdgeRule) -> bool {
+    let (own, other) = (&left.entry.rule, &right.entry.rule);
+    // The result of a path rewrite depends on the match.
+    own.rewrite.as_ref().is_none_or(|it| it.path.is_none())
+        && left.entry.targets == right.entry.targets
+        && left.external_auth() == right.external_auth()
+        && (&own.action, &own.fault, &own.mirrors) == (&other.action, &other.fault, &other.mirrors)
+        && (&own.headers, &own.host_header, &own.rewrite) == (&other.headers, &other.host_header, &other.rewrite)
+        && (&own.cors, own.has_personal_data) == (&other.cors, other.has_personal_data)
+}
+
+/// Returns up to 32 readings, because an application may apply any subset of these steps.
+fn list_readings(path: &str) -> Vec<String> {
+    let strip_parameters: fn(&str) -> String = |path| {
+        let names = path
+            .split('/')
+            .map(|it| it.split_once(';').map_or(it, |(name, _)| name));
+        Vec::from_iter(names).join("/")
+    };
+    let decode: fn(&str) -> String = |path| String::from_utf8_lossy(&percent_decode(path, |_| true)).into_owned();
+    let normalize: fn(&str) -> String = |path| NormalizedPath::new(path).text.into_owned();
+    let merge_slashes: fn(&str) -> String = |path| {
+        let mut chars = Vec::from_iter(path.chars());
+        chars.dedup_by(|next, previous| *next == '/' && *previous == '/');
+        String::from_iter(chars)
+    };
+    let mut readings = vec![path.to_owned()];
+    for step in [strip_parameters, decode, strip_parameters, normalize, merge_slashes] {
+        let changed = Vec::from_iter(readings.iter().map(|it| step(it)));
+        readings.extend(changed);
+        readings.sort_unstable();
+        readings.dedup();
+    }
+    readings
 }
 
 fn has_hidden_separator(path: &str) -> bool {
