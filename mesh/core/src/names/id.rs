@@ -146,7 +146,17 @@ pub fn infer_pod_owner(pod: &str) -> Option<&str> {
     // characters and is almost always ten long.
     let consists_of = |text: &str, letters: &[u8]| text.bytes().all(|byte| letters.contains(&byte));
     let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
-    let is_generated = last.len() == 5 && consists_of(last, b"bcdfghjklmnpqrstvwxz2456789");
+    let is_random = |part: &str| part.len() == 5 && consists_of(part, b"bcdfghjklmnpqrstvwxz2456789");
+    // A long prefix is truncated before the suffix is added, which removes the hyphen and then the end of the hash.
+    if pod.len() == LABEL_BYTES_MAX
+        && (6..=15).contains(&last.len())
+        && let Some((hash, suffix)) = last.split_at_checked(last.len() - 5)
+        && consists_of(hash, b"bcdf456789")
+        && is_random(suffix)
+    {
+        return Some(owner);
+    }
+    let is_generated = is_random(last);
     let is_hash = |part: &str| part.len() > 5 && consists_of(part, b"bcdf456789");
     // A CronJob names each Job after its scheduled minute.
     let is_minute = |part: &str| part.len() == 8 && is_number(part);
@@ -327,5 +337,15 @@ mod tests {
     fn error_quotes_truncated_input() {
         let text = IdError::new("region", &"x".repeat(1000), "is longer than 63 characters").to_string();
         assert!(text.starts_with("region ") && text.len() < 200, "{text}");
+    }
+
+    #[test]
+    fn pod_owner_is_inferred_from_truncated_name() {
+        for length in 45..=57 {
+            let owner = "a".repeat(length);
+            let mut prefix = format!("{owner}-7d4b8c9f5d-");
+            prefix.truncate(58);
+            assert_eq!(infer_pod_owner(&format!("{prefix}x2k4p")), Some(owner.as_str()));
+        }
     }
 }
