@@ -70,9 +70,18 @@ pub(super) struct CertificateSnapshot {
     pub(super) generation: u64,
     /// Has an entry once the source has answered, also for a Secret that does not exist.
     loaded: BTreeMap<CredentialOrigin, Arc<Credentials>>,
+    /// Those that have held a CA since their watch began.
+    seen_authorities: BTreeSet<CredentialOrigin>,
 }
 
 impl CertificateSnapshot {
+    fn insert(&mut self, origin: CredentialOrigin, loaded: Credentials) {
+        if !loaded.authorities.certificates.is_empty() {
+            self.seen_authorities.insert(origin.clone());
+        }
+        self.loaded.insert(origin, Arc::new(loaded));
+    }
+
     /// Whether the source has answered for everything that the listener refers to.
     pub(super) fn covers(&self, listener: &EdgeListener) -> bool {
         let authorities = listener.client_validation.iter().flat_map(|it| &it.authorities);
@@ -106,14 +115,16 @@ impl CertificateSnapshot {
     }
 
     /// As in Istio, `<name>-cacert` replaces the `ca.crt` of `<name>`, which is often the issuer of the server's certificate.
+    /// Deleting it must not admit that issuer's other certificates.
     fn is_overridden(&self, name: &CaCertificates, names: &[CaCertificates]) -> bool {
         let CaCertificates::Secret(secret) = name else {
             return false;
         };
         let separate = NamespacedName::new(secret.namespace.clone(), &format!("{}-cacert", secret.name));
-        let loaded = self.loaded.get(&CredentialOrigin::Secret(separate.clone()));
+        let origin = CredentialOrigin::Secret(separate.clone());
+        let loaded = self.loaded.get(&origin);
         names.contains(&CaCertificates::Secret(separate))
-            && loaded.is_some_and(|it| !it.is_empty() || it.error.is_some())
+            && loaded.is_some_and(|it| !it.is_empty() || it.error.is_some() || self.seen_authorities.contains(&origin))
     }
 
     /// Whether this is Istio's `<name>-cacert`, which need not exist if the Secret `<name>` has the CA.
@@ -121,6 +132,9 @@ impl CertificateSnapshot {
         let CredentialOrigin::Secret(secret) = origin else {
             return false;
         };
+        if self.seen_authorities.contains(origin) {
+            return false;
+        }
         let main = secret.name.strip_suffix("-cacert");
         let main = main.map(|name| CaCertificates::Secret(NamespacedName::new(secret.namespace.clone(), name)));
         !self.authorities(main.as_slice()).certificates.is_empty()
@@ -229,6 +243,33 @@ mod tests {
             snapshot.loaded.insert(secret("site-cacert"), Arc::default());
             snapshot.render_metrics(&mut text);
             assert_eq!(text.contains("site-cacert\"} 0"), !has_ca, "{text}");
+        }
+    }
+
+    fn put_secret(snapshot: &mut CertificateSnapshot, name: &str, ca: Option<u8>) -> CaCertificates {
+        let (name, mut loaded) = (
+            NamespacedName::new("shop".parse().unwrap(), name),
+            Credentials::default(),
+        );
+        loaded
+            .authorities
+            .certificates
+            .extend(ca.map(|it| CertificateDer::from(vec![it])));
+        snapshot.insert(CredentialOrigin::Secret(name.clone()), loaded);
+        CaCertificates::Secret(name)
+    }
+
+    #[test]
+    fn deleted_ca_secret_does_not_restore_the_bundled_ca() {
+        let mut snapshot = CertificateSnapshot::default();
+        let main = put_secret(&mut snapshot, "site", Some(1));
+        for (separate, trusted) in [(None, Some(1)), (Some(2), Some(2)), (None, None), (Some(3), Some(3))] {
+            let names = [main.clone(), put_secret(&mut snapshot, "site-cacert", separate)];
+            assert_eq!(
+                snapshot.authorities(&names).certificates.first().map(|it| it[0]),
+                trusted
+            );
+            assert_eq!(snapshot.problems().count(), usize::from(trusted.is_none()));
         }
     }
 }

@@ -96,6 +96,7 @@ impl CertificateLoader {
         let authorities = authorities.into_iter().filter_map(CredentialOrigin::of_authorities);
         let wanted: BTreeSet<_> = certificates.chain(authorities).collect();
         self.snapshot.loaded.retain(|origin, _| wanted.contains(origin));
+        self.snapshot.seen_authorities.retain(|origin| wanted.contains(origin));
         self.watches.retain(|origin, watch| {
             if !wanted.contains(origin) {
                 watch.abort();
@@ -181,13 +182,14 @@ impl CertificateLoader {
 
     fn store_credentials(&mut self, origin: CredentialOrigin, loaded: Credentials) {
         let certificate = origin.to_string();
+        let is_optional = certificate.ends_with("-cacert") && !self.snapshot.seen_authorities.contains(&origin);
         match &loaded.error {
             Some(error) => warn!(certificate, %error, "invalid certificate; the last valid one, if any, stays in use"),
-            None if loaded.is_empty() && certificate.ends_with("-cacert") => info!(certificate, "no separate CA"),
+            None if loaded.is_empty() && is_optional => info!(certificate, "no separate CA"),
             None if loaded.is_empty() => warn!(certificate, "certificate not found; TLS handshakes that need it fail"),
             None => info!(certificate, "certificate loaded"),
         }
-        self.snapshot.loaded.insert(origin, Arc::new(loaded));
+        self.snapshot.insert(origin, loaded);
     }
 
     fn publish(&mut self) {
