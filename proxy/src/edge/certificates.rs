@@ -13,7 +13,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use mesh::{
-    edge::{CaCertificates, CertificateRef, EdgeListener, NamespacedName},
+    edge::{CaCertificates, CertificateRef, ClientValidation, EdgeListener, NamespacedName},
     identity::leaf_expiry,
     model::Timestamp,
 };
@@ -72,6 +72,8 @@ pub(super) struct CertificateSnapshot {
     loaded: BTreeMap<CredentialOrigin, Arc<Credentials>>,
     /// Those that have held a CA since their watch began.
     seen_authorities: BTreeSet<CredentialOrigin>,
+    /// Those of all listeners that verify clients.
+    validations: Vec<Arc<ClientValidation>>,
 }
 
 impl CertificateSnapshot {
@@ -127,7 +129,8 @@ impl CertificateSnapshot {
             && loaded.is_some_and(|it| !it.is_empty() || it.error.is_some() || self.seen_authorities.contains(&origin))
     }
 
-    /// Whether this is Istio's `<name>-cacert`, which need not exist if the Secret `<name>` has the CA.
+    /// Whether this is Istio's `<name>-cacert`, which need not exist if the Secret `<name>` has the CA, or each of
+    /// its listeners has one from another Secret.
     fn is_spare_ca_secret(&self, origin: &CredentialOrigin) -> bool {
         let CredentialOrigin::Secret(secret) = origin else {
             return false;
@@ -137,7 +140,12 @@ impl CertificateSnapshot {
         }
         let main = secret.name.strip_suffix("-cacert");
         let main = main.map(|name| CaCertificates::Secret(NamespacedName::new(secret.namespace.clone(), name)));
-        !self.authorities(main.as_slice()).certificates.is_empty()
+        let has_ca = |names: &[CaCertificates]| !self.authorities(names).certificates.is_empty();
+        let lists = self.validations.iter().map(|it| it.authorities.as_slice());
+        let mut lists = lists
+            .filter(|names| main.as_ref().is_some_and(|main| names.contains(main)))
+            .peekable();
+        has_ca(main.as_slice()) || lists.peek().is_some() && lists.all(has_ca)
     }
 
     /// Each Secret or file that is missing or invalid, with the reason.
@@ -270,6 +278,24 @@ mod tests {
                 trusted
             );
             assert_eq!(snapshot.problems().count(), usize::from(trusted.is_none()));
+        }
+    }
+
+    #[test]
+    fn one_ca_is_enough_for_a_listener_with_several_secrets() {
+        for ca in [None, Some(1)] {
+            let mut snapshot = CertificateSnapshot::default();
+            let secrets = [("rsa", None), ("rsa-cacert", ca), ("ec", None), ("ec-cacert", None)];
+            let authorities = secrets.map(|(name, ca)| put_secret(&mut snapshot, name, ca)).to_vec();
+            snapshot.validations.push(Arc::new(ClientValidation {
+                mode: mesh::edge::ClientCertificateMode::Required,
+                authorities,
+                subject_alt_names: Vec::new(),
+            }));
+            assert_eq!(
+                snapshot.problems().any(|(name, _)| name.ends_with("ec-cacert")),
+                ca.is_none()
+            );
         }
     }
 }

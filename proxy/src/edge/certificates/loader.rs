@@ -60,7 +60,7 @@ impl CertificateLoader {
     ) {
         let mut ready = Some(ready);
         let mut gateway = Arc::clone(&gateways.borrow_and_update());
-        self.watch_only(gateway.certificates(), gateway.client_authorities());
+        self.watch_listeners(&gateway);
         let mut review = tokio::time::interval(REVIEW_INTERVAL);
         review.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -73,7 +73,7 @@ impl CertificateLoader {
                     }
                     let next = Arc::clone(&gateways.borrow_and_update());
                     if !next.has_same_listeners(&gateway) {
-                        self.watch_only(next.certificates(), next.client_authorities());
+                        self.watch_listeners(&next);
                     }
                     gateway = next;
                 }
@@ -84,6 +84,12 @@ impl CertificateLoader {
                 }
             }
         }
+    }
+
+    fn watch_listeners(&mut self, gateway: &CompiledGateway) {
+        let validations = gateway.listeners().filter_map(|it| it.client_validation.clone());
+        self.snapshot.validations = validations.collect();
+        self.watch_only(gateway.certificates(), gateway.client_authorities());
     }
 
     /// Starts the watches that are missing and stops all others.
