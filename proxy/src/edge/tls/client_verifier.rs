@@ -72,12 +72,12 @@ impl ClientVerifier {
     }
 }
 
-/// Whether the certificate has one of these names or addresses. A wildcard matches only itself.
+/// Whether the certificate has one of these names or addresses.
 fn has_alt_name(leaf: &CertificateDer<'_>, allowed: &[Box<str>]) -> bool {
     let names = SubjectAltNames::parse(leaf);
     allowed
         .iter()
-        .any(|it| names.has_dns_name(it) || names.has_uri(it) || names.has_address(it))
+        .any(|it| names.has_dns_name(it) || names.has_wildcard_for(it) || names.has_uri(it) || names.has_address(it))
 }
 
 impl ClientCertVerifier for ClientVerifier {

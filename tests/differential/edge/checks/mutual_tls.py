@@ -99,10 +99,11 @@ def check_self_signed_client(site: Site) -> None:
 def check_client_names(site: Site) -> None:
     root = issue(site, "devices-ca", CA)
     allowed = ["DNS:till.shop.example", "email:till@shop.example", "IP:192.0.2.1", "IP:2001:db8::1"]
-    others = ["DNS:*.shop.example", "email:door@shop.example", "IP:192.0.2.2"]
+    others = ["DNS:*.blog.example", "email:door@shop.example", "IP:192.0.2.2"]
     clients = [issue(site, f"device-{at}", f"subjectAltName={name}", root) for at, name in enumerate(allowed + others)]
     url = serve(site, "devices", [root], subjectAltNames=[name.partition(":")[2] for name in allowed])
-    expect_clients(site, url, clients[: len(allowed)], clients[len(allowed) :])
+    wildcard = issue(site, "any-device", "subjectAltName=DNS:t*.shop.example", root)
+    expect_clients(site, url, [*clients[: len(allowed)], wildcard], clients[len(allowed) :])
 
 
 def check_v1_client(site: Site) -> None:
