@@ -4,6 +4,7 @@
 mod client_verifier;
 #[cfg(test)]
 mod tests;
+mod x509_v1;
 
 use std::{collections::HashMap, io, sync::Arc};
 

@@ -16,6 +16,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
 
+use super::x509_v1;
 use crate::{
     alt_names::SubjectAltNames,
     edge::certificates::{Authorities, CRYPTO_PROVIDER},
@@ -61,7 +62,8 @@ impl ClientVerifier {
             return Err(CertificateError::Revoked.into());
         }
         // A self-signed certificate is its own CA, which webpki refuses.
-        if !(self.authorities.certificates.contains(leaf) && is_valid_now(leaf, now)) {
+        let is_listed = self.authorities.certificates.contains(leaf) && is_valid_now(leaf, now);
+        if !is_listed && !x509_v1::is_issued_by(leaf, &self.authorities.certificates, now) {
             self.chains.verify_client_cert(leaf, issuers, now)?;
         }
         let allowed = &self.validation.subject_alt_names;
@@ -107,6 +109,9 @@ impl ClientCertVerifier for ClientVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if x509_v1::has_signed_handshake(leaf, message, signature) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         self.chains.verify_tls12_signature(message, leaf, signature)
     }
 

@@ -112,3 +112,8 @@ def check_v1_client(site: Site) -> None:
     options = ["--tlsv1.3", *present(client)]
     site.curl(f"https://{SHOP}:{OPTIONAL_CERTIFICATE_PORT}/", *options).expect_received_headers({"client-cert": None})
     site.curl(f"https://{SHOP}:{REQUIRED_CERTIFICATE_PORT}/", *options).expect_status(0)
+    # Two CAs with the same name, so that only the signature tells their clients apart.
+    untrusted = issue(site, "v1-untrusted", None, issue(site, "v1-ca", CA))
+    root = issue(site, "v1-ca", CA)
+    kept, lost = (issue(site, name, None, root) for name in ("v1-kept", "v1-lost"))
+    expect_clients(site, serve(site, "legacy", [root], revoke(root, lost, 2)), [kept], [lost, untrusted, client])
