@@ -38,6 +38,8 @@ pub(super) struct RolloutObservations {
     pub(super) ready: (usize, usize),
     /// Requests to the new version since the step began.
     pub(super) step: RequestStats,
+    /// Requests of this step that a policy denied at the new version, from callers that another version serves.
+    pub(super) denied: u64,
     /// Counts of the new version's recent requests only, so that a long rollout step cannot mask new failures.
     pub(super) recent: RequestStats,
     /// Recent requests by serving region, so that a large region cannot mask a small one.
@@ -177,8 +179,15 @@ impl RolloutInputs<'_> {
                 breach(counts, &waiting.unwrap_or_default())?
             ))
         });
+        // Any client can cause denials, so they count only if no request passed for a whole step.
+        let is_over = plan
+            .steps
+            .get(next.step - 1)
+            .is_some_and(|it| self.now.since(next.since) >= it.hold);
+        let is_denied = is_over && seen.step.requests() == 0 && seen.denied >= plan.objectives.requests_min;
         let breach = match seen.ready.1 {
             0 => Some("it has no ready endpoint".to_owned()),
+            _ if is_denied => Some("a policy denied all its requests; see isthmus access report".to_owned()),
             _ => [&seen.recent, &seen.step, &latest]
                 .into_iter()
                 .find_map(|counts| breach(counts, &latest.waiting))

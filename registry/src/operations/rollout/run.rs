@@ -1,6 +1,10 @@
 //! Drives rollouts on the leader. Each state change is one commit, so a new leader resumes where the old one stopped.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use mesh::{
     model::{EndpointState, Labels, ObjectId, RegionId, View},
@@ -89,13 +93,14 @@ impl RolloutObjects<'_> {
 
 impl RolloutController {
     /// Counts the region's requests to one version of a service over `span`, grouped by serving region. Client errors
-    /// count as failures as far as they exceed those of the other versions in their region.
+    /// count as failures as far as they exceed those of the other versions in their region. Also returns the result of
+    /// [`count_new_denials`].
     async fn fetch_request_counts(
         &mut self,
         RolloutProgress { service, weight, .. }: &RolloutProgress,
         version: &str,
         span: Duration,
-    ) -> BTreeMap<Box<str>, RequestStats> {
+    ) -> (BTreeMap<Box<str>, RequestStats>, u64) {
         let request = TrafficRequest {
             // Use at least 1 ms, because a zero window selects the default of one minute.
             within_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1),
@@ -110,6 +115,7 @@ impl RolloutController {
         let reported = responses.iter().flat_map(|reply| &reply.traffic);
         edges.extend(reported.filter_map(|message| TrafficEdge::from_proto(message).ok()));
 
+        let denied = count_new_denials(&edges, version);
         let (mut sums, mut others) = (BTreeMap::<_, RequestStats>::new(), BTreeMap::new());
         for (edge, counts) in &mut edges {
             counts.take_refusals();
@@ -127,7 +133,7 @@ impl RolloutController {
                 counts.fail_client_errors(part);
             }
         }
-        sums
+        (sums, denied)
     }
 
     async fn reconcile_all(&mut self) -> ApiResult<()> {
@@ -248,18 +254,28 @@ impl RolloutController {
         };
         if let Some(state) = before.filter(is_measured) {
             let span = context.now().since(state.since);
-            seen.by_region = self.fetch_request_counts(state, version, span).await;
+            (seen.by_region, seen.denied) = self.fetch_request_counts(state, version, span).await;
             seen.by_region.values().for_each(|counts| seen.step.merge(counts));
             if span > RECENT_WINDOW {
-                seen.by_region = self.fetch_request_counts(state, version, RECENT_WINDOW).await;
+                seen.by_region = self.fetch_request_counts(state, version, RECENT_WINDOW).await.0;
             }
             seen.by_region.values().for_each(|counts| seen.recent.merge(counts));
             if seen.recent.waiting.overdue > 0 {
-                seen.latest_by_region = self.fetch_request_counts(state, version, HEALTH_WINDOW).await;
+                seen.latest_by_region = self.fetch_request_counts(state, version, HEALTH_WINDOW).await.0;
             }
         }
         seen
     }
+}
+
+/// Counts the requests that `version` denied to callers that another version serves. A caller that is denied everywhere
+/// must not be able to stop a rollout.
+fn count_new_denials(edges: &[(TrafficEdge, RequestStats)], version: &str) -> u64 {
+    let (new, old): (Vec<_>, Vec<_>) = edges.iter().partition(|(edge, _)| *edge.callee.version == *version);
+    let served = old.iter().filter(|(_, counts)| counts.served() > 0);
+    let callers: BTreeSet<_> = served.map(|(edge, _)| &edge.caller).collect();
+    let known = new.iter().filter(|(edge, _)| callers.contains(&edge.caller));
+    known.map(|(_, counts)| counts.outcomes().denied).sum()
 }
 
 /// Returns the region that precedes this one in the rollout plan, and its progress as exported to this region. A region
@@ -277,4 +293,25 @@ fn preceding_region_progress(
         _ => None,
     });
     Some((region.clone(), state))
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::traffic::{TrafficCallee, TrafficCaller};
+
+    use super::*;
+
+    #[test]
+    fn denials_count_only_for_callers_that_another_version_serves() {
+        let rows = [("web", "v1", 0), ("web", "v2", 5), ("job", "v1", 5), ("job", "v2", 5)];
+        let edges = rows.map(|(account, version, denied)| {
+            let callee = TrafficCallee::new("pay.shop".parse().unwrap(), version, "eu");
+            let caller = TrafficCaller::Account("shop".parse().unwrap(), account.parse().unwrap());
+            let mut counts = RequestStats::default();
+            counts.times.add_to_bucket(1, 5);
+            counts.failed.insert("denied".into(), denied);
+            (TrafficEdge { callee, caller }, counts)
+        });
+        assert_eq!(count_new_denials(&edges, "v2"), 5);
+    }
 }

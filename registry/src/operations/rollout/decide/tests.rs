@@ -367,3 +367,19 @@ fn hanging_or_stalled_version_is_rolled_back() {
         assert_eq!(rollout.advance_secs(1).0, RolloutPhase::RolledBack);
     }
 }
+
+#[test]
+fn wholly_denied_version_is_rolled_back_after_the_hold() {
+    for (served, denied, expected) in [
+        (0, 100, RolloutPhase::RolledBack),
+        (0, 99, RolloutPhase::Progressing),
+        (1, 100, RolloutPhase::Progressing),
+    ] {
+        let mut rollout = RolloutFixture::new("rollback");
+        rollout.advance_secs(0);
+        rollout.set_request_counts(served, 0);
+        rollout.observed.denied = denied;
+        assert_eq!(rollout.advance_secs(59).0, RolloutPhase::Progressing);
+        assert_eq!(rollout.advance_secs(1).0, expected, "{}", rollout.reason());
+    }
+}
