@@ -13,7 +13,7 @@ use proto::admin::v1 as pb;
 pub use assess::assess_service;
 pub use evidence::{QUIET_REQUESTS_MAX, RegionEvidence, ServiceEvidence, SingleActiveEvidence};
 pub use findings::{has_failing_share, is_failing, is_hanging};
-pub use setup::find_misconfiguration;
+pub use setup::{find_misconfiguration, is_zero_weight_backend};
 
 /// The values of `ServiceHealth.state`.
 pub mod state {

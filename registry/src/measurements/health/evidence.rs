@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
-    health::{RegionEvidence, ServiceEvidence, SingleActiveEvidence, find_misconfiguration},
+    health::{RegionEvidence, ServiceEvidence, SingleActiveEvidence, find_misconfiguration, is_zero_weight_backend},
     model::{ClusterId, EndpointState, RegionId, ServiceName, Timestamp, View},
     rules::drill_effect::DrillAction,
 };
@@ -133,6 +133,11 @@ impl<'a> EvidenceSource<'a> {
                 region.ready += counts.serving;
             }
         }
+        let is_unused =
+            !self.measurements.requests.contains_key(service) && regions.values().all(|it| it.endpoints == 0);
+        if is_unused && is_zero_weight_backend(self.view, service) {
+            regions.clear();
+        }
         for status in self.state.region_statuses() {
             if let Some(region) = regions.get_mut(status.region.as_str()) {
                 region.is_disconnected = !status.connected && self.state.peer(&status.region).is_some();
@@ -166,8 +171,8 @@ mod tests {
         store::catalog::{
             CatalogCommand, ImportSet,
             testing::{
-                TestCatalog, build_endpoint, build_gateway, build_import_set, build_peer_record, build_service,
-                build_workload_lease, import_command, parse_id,
+                TestCatalog, build_config_object, build_endpoint, build_gateway, build_import_set, build_peer_record,
+                build_service, build_workload_lease, import_command, parse_id,
             },
         },
     };
@@ -285,6 +290,47 @@ mod tests {
             if is_local && has_gateway && !is_ejected {
                 assert_eq!(relevant.regions.len() + 1, all.regions.len(), "{case}");
             }
+        }
+    }
+
+    #[test]
+    fn backend_of_weight_zero_needs_no_endpoints() {
+        use mesh::model::{CatalogResource, CatalogUpdate, Cursor};
+        use serde_json::json;
+
+        let mut eu = TestCatalog::new("eu");
+        let set = ImportSet {
+            services: vec![build_service("pay-canary.shop", "us")],
+            endpoints: Vec::new(),
+            ..build_import_set(1, true)
+        };
+        eu.apply(vec![
+            CatalogCommand::PutPeer(build_peer_record("us")),
+            import_command("us", set),
+        ]);
+        for (weight, problems) in [(0, 0), (10, 1)] {
+            let to = |host: &str, weight: u32| json!({"destination": {"host": host}, "weight": weight});
+            let route = [to("pay-primary", 100 - weight), to("pay-canary", weight)];
+            let body = json!({
+                "apiVersion": "networking.istio.io/v1",
+                "kind": "VirtualService",
+                "metadata": {"name": "pay", "namespace": "shop"},
+                "spec": {"hosts": ["pay"], "http": [{"route": route}]},
+            });
+            let mut object = build_config_object("pay", "eu");
+            object.body = body.to_string().into();
+            let view = View::default().with_update(CatalogUpdate {
+                region: parse_id("eu"),
+                held: Cursor::default(),
+                full: false,
+                upserts: vec![CatalogResource::Object(object)],
+                removed: Vec::new(),
+                committed_at: None,
+            });
+            let measurements = HealthMeasurements::default();
+            let source = EvidenceSource::new(&eu.state, &view, &measurements, Timestamp(0));
+            let health = assess_service(source.collect(&parse_id("pay-canary.shop"), RegionCoverage::All));
+            assert_eq!(health.problems.len(), problems, "weight {weight}");
         }
     }
 }
