@@ -267,6 +267,11 @@ impl<'a> ScenarioPlanner<'a> {
             (None, None) => format!("the clients in {client} have no ready endpoint"),
             (None, Some(rule)) => format!("{rule}: {} has no ready endpoint", describe_target(to)),
             (Some(Some(policy)), _) => return explain_residency(policy, client),
+            (_, Some(rule)) if to.target.subset.is_none() && to.target.region.is_none() => format!(
+                "{rule}: only {place} has ready endpoints of {0}; if it runs in another region, run \
+                 `isthmus export {0} --to {client}` there",
+                to.target.service
+            ),
             (_, Some(rule)) => format!("{rule}: only {place} has ready endpoints of {}", describe_target(to)),
             _ if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => {
                 cause = "residency";

@@ -88,7 +88,8 @@ fn backend_that_runs_in_fewer_regions_than_the_called_service_names_the_rule() {
     assert_eq!(world.first_problem("eu"), "only eu has ready endpoints");
     assert_eq!(
         world.routes("front", &to_pay).first_problem("eu"),
-        "VirtualService shop/object-9, rule 1: only eu has ready endpoints of pay.shop"
+        "VirtualService shop/object-9, rule 1: only eu has ready endpoints of pay.shop; if it runs in another region, \
+         run `isthmus export pay.shop --to eu` there"
     );
 }
 
