@@ -353,12 +353,12 @@ impl ProxyTelemetry {
             edge.flow.record_connection(received, response.bytes);
         } else {
             let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-            if duration < observe::STREAM_MIN && response.closed_by.is_none() {
+            if duration < observe::STREAM_MIN && response.closed_by.is_none() && !response.is_unreported {
                 edge.record_for_registry(failure, duration_us);
             } else {
                 self.record_long_request(request, failure, duration);
             }
-            if failure.is_none() && result.is_client_error() {
+            if failure.is_none() && result.is_client_error() && !response.is_unreported {
                 edge.record_client_error();
             }
             let is_whole_http = response.is_unsized_http() && response.is_success() && request.aborted_by.is_none();

@@ -54,6 +54,8 @@ pub(crate) struct ResponseSummary {
     pub(crate) is_resent: bool,
     /// It was returned only to save it a short wait, and is recorded by the endpoint that serves it.
     pub(crate) is_redirected: bool,
+    /// The request is no evidence about the service, so the registry does not get it.
+    pub(crate) is_unreported: bool,
     /// When the headers arrived, as an origin and an offset. Only the client's proxy knows it.
     pub(crate) headers_at: Option<(Instant, Duration)>,
     pub(super) closed_by: Option<DrillClose>,
@@ -92,6 +94,7 @@ impl ResponseSummary {
             .map(|(origin, at)| (origin + at).saturating_duration_since(began));
         let may_be_stream = !self.has_length && !is_unary && !self.is_body_abandoned && (101..300).contains(&self.code);
         match self.closed_by {
+            _ if self.is_unreported => None,
             Some(DrillClose::Drained) => None,
             Some(DrillClose::LinkCut) => Some(start.unwrap_or_default()),
             None => Some(

@@ -16,9 +16,19 @@ use crate::{
 pub(crate) async fn inject_request_fault(
     fault: &FaultInjection,
     rule: &str,
+    is_delayed: &mut bool,
     respond: &mut impl ResponseWriter,
 ) -> Result<(), OutboundRequestError> {
-    match inject_attempt_fault(fault, rule, &mut RequestDeadline::default(), None, respond).await {
+    match inject_attempt_fault(
+        fault,
+        rule,
+        &mut RequestDeadline::default(),
+        None,
+        || *is_delayed = true,
+        respond,
+    )
+    .await
+    {
         Ok(_) => Ok(()),
         Err(AttemptError::Injected(refusal)) => Err((*refusal).into()),
         // No timeout is set, so any other error is a client disconnect.
@@ -33,9 +43,11 @@ pub(crate) async fn inject_attempt_fault(
     rule: &str,
     deadline: &mut RequestDeadline,
     mut per_try: Option<Duration>,
+    on_delay: impl FnOnce(),
     respond: &mut impl ResponseWriter,
 ) -> Result<Option<Duration>, AttemptError> {
     if let Some((delay, _)) = fault.delay.filter(|(_, fraction)| fraction.includes(fastrand::f64())) {
+        on_delay();
         let exceeded = per_try.filter(|limit| *limit <= delay);
         tokio::select! {
             () = tokio::time::sleep(exceeded.unwrap_or(delay)) => {}

@@ -36,6 +36,8 @@ pub(crate) struct RetryState {
     pub(crate) unprocessed_attempts: usize,
     /// When the headers of the last response arrived.
     pub(crate) headers_at: Option<MonotonicTime>,
+    /// A route rule has injected a delay.
+    pub(crate) is_delayed: bool,
     /// Why the last failed attempt failed.
     pub(crate) last_error: Option<String>,
     /// The per-try timeout, if the last attempt exceeded it.

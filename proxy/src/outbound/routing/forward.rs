@@ -51,9 +51,6 @@ pub(crate) async fn forward_to_service(
         ))
         .await;
     }
-    let (telemetry, edge) = (&local.shared.telemetry, &route.no_endpoint_edge);
-    let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, edge);
-    let waiting = context.arrival.map(track).unwrap_or_default();
     let mut backend = None;
     if let Some(rule) = rule {
         backend = route_action::apply_rule(local, Some(&route.target), rule, call, respond, context).await?;
@@ -61,6 +58,10 @@ pub(crate) async fn forward_to_service(
             return Ok(());
         }
     }
+    let (telemetry, edge) = (&local.shared.telemetry, &route.no_endpoint_edge);
+    let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, edge);
+    let arrival = context.arrival.filter(|_| !context.attempts.is_delayed);
+    let waiting = arrival.map(track).unwrap_or_default();
     let backend = backend.as_ref();
     let other_route = backend.and_then(|backend| backend.other_route.as_ref());
     let (slot, route) = other_route.map_or((slot, route), |(slot, route)| (slot, route));
@@ -170,6 +171,12 @@ pub(crate) fn report_request(
     let (connections, started) = (&shared.pool.connections, shared.health.started);
     let attempts = &context.attempts;
     response.headers_at = attempts.headers_at.map(|at| (started, at));
+    if attempts.is_delayed
+        && let Some(route) = &context.route
+    {
+        // Tenants own whole namespaces, so this covers every client of another tenant.
+        response.is_unreported = shared.routes.builder.namespace != *route.target.service.namespace();
+    }
     response.is_body_abandoned = context.is_body_abandoned;
     if attempts
         .sequence

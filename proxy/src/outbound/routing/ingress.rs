@@ -48,7 +48,8 @@ pub(crate) async fn forward_by_rule(
     };
     picked.get_or_init(|| Arc::clone(route));
     let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, &route.no_endpoint_edge);
-    let waiting = context.arrival.map(track).unwrap_or_default();
+    let arrival = context.arrival.filter(|_| !context.attempts.is_delayed);
+    let waiting = arrival.map(track).unwrap_or_default();
     let body = mirror::mirror_body(local, Some(backend.entry), call, body);
     let router = Router {
         local,

@@ -120,7 +120,8 @@ pub(crate) async fn apply_rule<'a>(
     };
     // As in Istio, faults come before CORS: they apply to preflight requests, and their errors have no CORS headers.
     if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
-        let injected = Box::pin(fault::inject_request_fault(fault, &matched.entry.name, respond)).await;
+        let (name, is_delayed) = (&matched.entry.name, &mut context.attempts.is_delayed);
+        let injected = Box::pin(fault::inject_request_fault(fault, name, is_delayed, respond)).await;
         injected.inspect_err(|_| context.reply_changes = on_failure(None))?;
     }
     let origin = rule

@@ -298,7 +298,12 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if let Some(SelectedBackend { entry, .. }) = self.router.backend
             && let Some(fault) = entry.rule.fault.as_ref().filter(|fault| fault.is_behind_retries)
         {
-            let inject = fault::inject_attempt_fault(fault, &entry.name, &mut self.deadline, per_try, respond);
+            let on_delay = || {
+                self.attempts.is_delayed = true;
+                self.router.waiting.finish();
+            };
+            let inject =
+                fault::inject_attempt_fault(fault, &entry.name, &mut self.deadline, per_try, on_delay, respond);
             per_try = Box::pin(inject).await?;
         }
         if let Some(delay) = self.hedge_delay(call) {

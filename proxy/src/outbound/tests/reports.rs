@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh::{
-    model::ServiceName,
+    model::{CatalogResource, ServiceName},
     runtime::ExitPolicy,
     traffic::{RequestStats, decode_report},
 };
@@ -146,5 +146,31 @@ async fn response_whose_body_hangs_is_no_success() {
     drop(stream);
     let counts = collect_reports(&client, "eu", |counts| counts.requests() == 1).await;
     assert_eq!(counts.failed, BTreeMap::from([("caller-left".into(), 1)]));
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_request_to_another_namespace_is_not_reported() {
+    let mut world = ProxyTestMesh::new();
+    let pay = world.resources.iter().find_map(|it| match it {
+        CatalogResource::Service(service) if service.name.name() == "pay" => Some(service.clone()),
+        _ => None,
+    });
+    let mut other = pay.unwrap();
+    (other.name, other.virtual_ips) = ("pay.bank".parse().unwrap(), Vec::new());
+    world.resources.push(CatalogResource::Service(other));
+    let (host, all) = ("pay.bank.svc.cluster.local", json!({"value": 100}));
+    let delay = json!({"fixedDelay": "1ms", "percentage": all});
+    let fault = json!({"delay": delay, "abort": {"httpStatus": 500, "percentage": all}});
+    let route = json!([{"destination": {"host": host}}]);
+    let slow = json!({"match": [{"uri": {"exact": "/slow"}}], "fault": fault, "route": route});
+    let spec = json!({"hosts": [host], "exportTo": ["."], "http": [slow, {"route": route}]});
+    world.put_object("networking.istio.io/v1", "VirtualService", "slow", &spec);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    for (path, status) in [("/slow", 500), ("/", 503)] {
+        assert_eq!(send_test_get(client.address(), "pay.bank", path).await.status, status);
+    }
+    let counts = collect_reports(&client, "", |counts| counts.requests() > 0).await;
+    assert!(!counts.failed.contains_key("fault-injected"), "{counts:?}");
     world.tasks.shutdown().trigger();
 }
