@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use mesh::{
     edge::{CompiledGateway, EdgeRule, ListenerProtocol},
+    model::Protocol,
     route::RouteTarget,
     traffic::Reason,
 };
@@ -53,6 +54,12 @@ pub(super) async fn serve_tcp_connection(
     Ok(())
 }
 
+/// Whether all backends of a rule declare HTTP/2, so that ALPN may promise it. gRPC clients require that.
+pub(super) fn has_only_http2_backends(rule: &EdgeRule) -> bool {
+    let mut targets = rule.entry.targets.iter().flatten().peekable();
+    targets.peek().is_some() && targets.all(|it| matches!(it.protocol, Protocol::Http2 | Protocol::Grpc))
+}
+
 fn find_rule<'a>(gateway: &'a CompiledGateway, connection: &EdgeConnection) -> Option<&'a Arc<EdgeRule>> {
     let server_name = connection.server_name.as_deref();
     // The listener may have changed since the handshake, and then its route expects other bytes or clients.
@@ -70,4 +77,36 @@ async fn wait_until_unrouted(state: &EdgeState, connection: &EdgeConnection, bac
     let is_routed = |gateway: &_| find_rule(gateway, connection).is_some_and(|rule| rule.has_backend(backend));
     state.gateway.wait_until_unrouted(Duration::ZERO, is_routed).await;
     debug!(client = %connection.client, service = %backend.service, "closing a connection that lost its route");
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::{edge::GatewaySelector, model::CatalogResource};
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::ProxyTestMesh;
+
+    #[tokio::test]
+    async fn alpn_is_offered_only_for_backends_that_declare_http2() {
+        for (protocol, expected) in [(Protocol::Grpc, true), (Protocol::Http, false), (Protocol::Tcp, false)] {
+            let (mut world, api) = (ProxyTestMesh::new(), "gateway.networking.k8s.io/v1");
+            for resource in &mut world.resources {
+                if let CatalogResource::Service(service) = resource {
+                    service.ports.iter_mut().for_each(|port| port.protocol = protocol);
+                }
+            }
+            let listener = json!({"name": "tcp", "port": 443, "protocol": "TCP"});
+            let gateway = json!({"gatewayClassName": "isthmus", "listeners": [listener]});
+            world.put_object(api, "Gateway", "public", &gateway);
+            let rule = json!({"backendRefs": [{"name": "pay", "port": 80}]});
+            let route = json!({"parentRefs": [{"name": "public"}], "rules": [rule]});
+            world.put_object("gateway.networking.k8s.io/v1alpha2", "TCPRoute", "pay", &route);
+            world.publish_catalog_view();
+            let selector = GatewaySelector::Gateway("shop".parse().unwrap(), "public".into());
+            let gateway = CompiledGateway::new(selector).with_view(&world.views.load());
+            let rule = gateway.route_connection(443, None).unwrap();
+            assert_eq!(has_only_http2_backends(rule), expected, "{protocol:?}");
+        }
+    }
 }

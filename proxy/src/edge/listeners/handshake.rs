@@ -21,6 +21,7 @@ use crate::{
         connection::EdgeConnection,
         proxy_protocol::parse_proxy_header,
         state::EdgeState,
+        tcp::has_only_http2_backends,
         tls::{ALPN_HTTP, ClientRequirements},
     },
     http::{buffers::poll_read_buffered, http2::ReadAheadSocket},
@@ -97,7 +98,12 @@ async fn establish_tls(
             validation: listener.client_validation.clone(),
             requires_tls13: listener.requires_tls13,
         };
-        let alpn = if is_http { ALPN_HTTP } else { &[] };
+        let offers_http = is_http || {
+            let gateway = context.state.gateway.load();
+            let rule = gateway.route_connection(connection.port, connection.server_name.as_deref());
+            rule.is_some_and(|rule| has_only_http2_backends(rule))
+        };
+        let alpn = if offers_http { ALPN_HTTP } else { &[] };
         let prepared = context.tls.prepare(&loaded, &listener.certificates, requirements, alpn);
         let accepted = prepared.ok_or(ConnectionRefusal::NoCertificate)?.accept(io).await;
         let (tls, client_certificate) = accepted.map_err(|error| {
