@@ -1,11 +1,13 @@
 //! Outbound traffic: accepts the application's requests, decides where each goes, and forwards it over mutual TLS.
 //!
-//! Each folder uses only those after it: `accept` resolves a destination, `egress` serves hosts outside the mesh and single pods,
+//! Each folder uses only those after it: `accept` resolves a destination, `dispatch` follows its rules,
+//! `egress` serves hosts outside the mesh and single pods,
 //! `routing` forwards to mesh services, `policy` holds the traffic policies, and `upstream` talks to endpoints. Requests use prepared
 //! routes and never call the registry. The first request to a service subscribes to its endpoints and waits briefly for them,
 //! and so does the first connection to an unknown address in Kubernetes for the pod that has it.
 
 mod accept;
+pub(crate) mod dispatch;
 pub(crate) mod egress;
 mod inspector;
 pub(crate) mod local_reply;
@@ -57,7 +59,7 @@ use crate::{
     http::{keepalive::KeepAliveConfig, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
-pub(crate) use accept::tcp_proxy::{connect_and_relay, log_refusal};
+
 pub use egress::gateway::server::EgressGatewayConfig;
 pub use routing::builder::RouteLookupError;
 pub use settings::{OutboundConfig, UpstreamListenerConfig};
@@ -185,6 +187,10 @@ impl OutboundProxy {
     /// The forwarding state of the worker thread with this index.
     pub(crate) fn worker(&self, at: usize) -> &Arc<OutboundWorker> {
         &self.workers[at].local
+    }
+
+    pub(crate) fn dispatcher(&self, at: usize) -> dispatch::Dispatcher<'_> {
+        self.workers[at].dispatcher()
     }
 
     /// Serves a connection accepted elsewhere, sending all its traffic to `authority`. `permit` is held until it
@@ -421,7 +427,7 @@ fn build_outbound_state(
         routes: RouteManager::new(views.clone(), builder),
         telemetry: deps.telemetry,
         applied_view: ArcSwap::default(),
-        mirror_permits: Arc::new(tokio::sync::Semaphore::new(routing::mirror::IN_FLIGHT_MAX)),
+        mirror_permits: Arc::new(tokio::sync::Semaphore::new(dispatch::mirror::IN_FLIGHT_MAX)),
         labels_changed: tokio::sync::Notify::new(),
         refusal_warned_at: parking_lot::Mutex::default(),
         pool: Arc::new(pool),

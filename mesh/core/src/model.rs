@@ -8,6 +8,7 @@ mod foreign_domain;
 mod label_limit;
 mod labels;
 mod object;
+pub(crate) mod place;
 mod pods;
 mod policy;
 mod revision;

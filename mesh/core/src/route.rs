@@ -7,11 +7,14 @@ pub mod balance;
 mod client;
 mod cluster_ip;
 mod delivery;
+mod destination;
 mod egress;
 pub mod eject;
 mod evidence;
 mod explain;
+mod export;
 mod failover;
+mod fallback;
 pub mod matcher;
 pub mod outcome;
 pub mod pick;
@@ -31,6 +34,9 @@ pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::{build_cluster_ip_entry, may_dial_cluster_ip, may_require_mutual_tls};
 #[doc(hidden)]
 pub use delivery::{Recipients, RuleDelivery};
+pub(crate) use destination::ExternalResolver;
+#[doc(hidden)]
+pub use destination::{Destination, ExternalTarget};
 pub use egress::{
     AuthServiceEgress, EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes,
     EgressGatewayTarget, EgressRoutes, EgressRoutesCache, ExternalRoute,
@@ -38,7 +44,11 @@ pub use egress::{
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
 pub use explain::sample_request::{SampleRequest, SampleRequestError};
 pub use explain::{ExplanationRow, RouteExplanation, RuleExplanation, explain_routing, explain_rule};
+#[doc(hidden)]
+pub use export::redact_routes;
 pub use failover::FailoverPolicies;
+#[doc(hidden)]
+pub use fallback::list_fallbacks;
 pub use matcher::{MeshHostName, NameError, RouteTarget, TargetError};
 pub use plan::spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};
 pub use plan::{
@@ -51,6 +61,8 @@ pub use policy::{
     find_affinity_timeout, find_effective_policy, find_subset, has_session_affinity, requires_istio_mutual,
 };
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
+#[doc(hidden)]
+pub use review::upgrade::warn_about_new_effects;
 pub use review::{
     ObjectReviewer, explain_blocked_rollout, explain_ineffective, find_competing_router, find_excluded_services,
     find_indirectly_routed_services, find_unknown_regions, list_overridden_objects, review_object,

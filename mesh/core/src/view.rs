@@ -58,6 +58,10 @@ pub struct View {
     /// The VirtualServices that have a wildcard host, delegate or are a delegate, so that the entry of a service does
     /// not show all changes to its routes.
     pub(crate) indirect_routes: NamespaceIndex,
+    /// The DestinationRules of this region whose wildcard can match services.
+    pub(crate) wildcard_rules: NamespaceIndex,
+    /// The ServiceEntries of this region, to whose hosts routes can lead.
+    pub(crate) service_entries: NamespaceIndex,
     /// The PeerAuthentications of this region, which decide whether endpoints without a proxy are used.
     peer_authentications: OrdMap<ObjectId, Arc<ParsedObject>>,
     guardrails: OrdMap<ObjectId, Arc<ParsedObject>>,
@@ -104,7 +108,7 @@ impl View {
         self.coverage.includes(name)
     }
 
-    /// Whether gateways, drills, regions, failover policies, mTLS modes, delegates and wildcard routes are unchanged
+    /// Whether gateways, drills, regions, failover policies, mTLS modes, ServiceEntries, delegates and wildcards are unchanged
     /// from `other`. Compares pointers, so false negatives are possible.
     #[must_use]
     pub fn has_same_routing_context(&self, other: &Self) -> bool {
@@ -114,6 +118,8 @@ impl View {
             && self.regions.ptr_eq(&other.regions)
             && self.failover_policies.0.ptr_eq(&other.failover_policies.0)
             && self.indirect_routes.0.ptr_eq(&other.indirect_routes.0)
+            && self.wildcard_rules.0.ptr_eq(&other.wildcard_rules.0)
+            && self.service_entries.0.ptr_eq(&other.service_entries.0)
             && self.peer_authentications.ptr_eq(&other.peer_authentications)
             && self.next_exception_expiry == other.next_exception_expiry
     }

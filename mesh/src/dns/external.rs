@@ -1,4 +1,4 @@
-//! Address records for the hosts of ServiceEntries, for an application whose traffic is captured.
+//! Address records for the hosts of ServiceEntries and routes, for an application whose traffic is captured.
 //! Deterministic, no I/O.
 
 use hickory_proto::{

@@ -38,11 +38,9 @@ use crate::{
         InboundAuthorizer, read_check_response,
     },
     outbound::{
+        dispatch::ingress::{CollectedResponse, call_service},
         local_reply::OutboundRequestError,
-        routing::{
-            ingress::{CollectedResponse, call_service},
-            state::{OpaquePortProtocol, OutboundWorker},
-        },
+        routing::state::{OpaquePortProtocol, OutboundWorker},
     },
 };
 

@@ -17,6 +17,7 @@ use http::{
 use mesh::{
     edge::{CompiledGateway, EdgeDecision, EdgeRule},
     model::Protocol,
+    route::Destination,
     rules::access::{IngressClient, JwtClaims},
     runtime::Shutdown,
     traffic::Reason,
@@ -40,10 +41,11 @@ use crate::{
     },
     inbound::access::DenialResponse,
     outbound::{
+        dispatch::{forward, ingress},
         local_reply::{OutboundError, OutboundRequestError},
         routing::{
             context::{IngressOrigin, RequestContext},
-            forward, ingress, request_target,
+            request_target,
             route::OutboundRoute,
             route_action::{self, MatchedRule},
             state::{OpaquePortProtocol, OutboundWorker},
@@ -62,6 +64,7 @@ type EdgeResponder<'a, 'b, R> = ObservedResponder<'a, PublicResponder<'b, R>>;
 /// The request handler of one client connection.
 pub(super) struct EdgeHandler {
     state: Arc<EdgeState>,
+    worker: usize,
     local: Arc<OutboundWorker>,
     connection: EdgeConnection,
     forwarding: ForwardingHeaders,
@@ -150,6 +153,7 @@ impl EdgeHandler {
     /// Creates the handler of a connection that is served on the worker thread with the index `worker`.
     pub(super) fn new(state: Arc<EdgeState>, worker: usize, connection: EdgeConnection, retire: Shutdown) -> Self {
         Self {
+            worker,
             local: Arc::clone(state.outbound.worker(worker)),
             forwarding: ForwardingHeaders::new(&connection, &state.config),
             state,
@@ -236,7 +240,7 @@ impl EdgeHandler {
             call.is_grpc || call.upgrade.is_some(),
         );
         let forwarded = pin!(ingress::forward_by_rule(
-            &self.local,
+            self.state.outbound.dispatcher(self.worker),
             rule,
             authority,
             call,
@@ -272,10 +276,8 @@ impl EdgeHandler {
             || rule.route().kind() == "GRPCRoute"
             || rule
                 .entry
-                .targets
-                .iter()
-                .flatten()
-                .all(|target| target.protocol == Protocol::Grpc)
+                .destinations()
+                .all(|to| matches!(to, Destination::Service(it) if it.protocol == Protocol::Grpc))
     }
 
     /// Completes when a policy denies the request, or it has not been routed to its backend for the grace period.

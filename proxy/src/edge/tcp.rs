@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use mesh::{
     edge::{CompiledGateway, EdgeRule, ListenerProtocol},
     model::Protocol,
-    route::RouteTarget,
+    route::Destination,
     traffic::Reason,
 };
 use tracing::debug;
@@ -14,7 +14,10 @@ use tracing::debug;
 use super::{connection::EdgeConnection, state::EdgeState};
 use crate::{
     http::relay::{RelayStream, begin_relay},
-    outbound::{connect_and_relay, log_refusal, routing::route_action::pick_backend_route},
+    outbound::{
+        dispatch::tcp_proxy::{log_refusal, relay_to_backend},
+        routing::route_action::{ConnectionBackend, pick_connection_backend},
+    },
 };
 
 /// No route takes the connection.
@@ -40,11 +43,12 @@ pub(super) async fn serve_tcp_connection(
     };
     let local = state.outbound.worker(worker);
     let relayed = async {
-        let route = pick_backend_route(local, &rule.entry).await;
-        let route = route.inspect_err(|_| unrouted.record_connect_result(Err(Reason::NoBackend), Duration::ZERO))?;
+        let backend = pick_connection_backend(local, &rule.entry).await;
+        let backend =
+            backend.inspect_err(|_| unrouted.record_connect_result(Err(Reason::NoBackend), Duration::ZERO))?;
         tokio::select! {
-            ended = connect_and_relay(&local.shared, client, &route) => ended,
-            () = wait_until_unrouted(state, connection, &route.target) => Ok(()),
+            ended = relay_to_backend(state.outbound.dispatcher(worker), client, &backend) => ended.map(drop),
+            () = wait_until_unrouted(state, connection, &backend) => Ok(()),
         }
     };
     tokio::select! {
@@ -73,10 +77,15 @@ fn find_rule<'a>(gateway: &'a CompiledGateway, connection: &EdgeConnection) -> O
         .filter(|_| is_current)
 }
 
-async fn wait_until_unrouted(state: &EdgeState, connection: &EdgeConnection, backend: &RouteTarget) {
-    let is_routed = |gateway: &_| find_rule(gateway, connection).is_some_and(|rule| rule.has_backend(backend));
+async fn wait_until_unrouted(state: &EdgeState, connection: &EdgeConnection, backend: &ConnectionBackend<'_>) {
+    let is_routed = |gateway: &_| {
+        find_rule(gateway, connection).is_some_and(|rule| match backend {
+            ConnectionBackend::Service(route) => rule.has_backend(&route.target),
+            ConnectionBackend::External(_, to) => rule.entry.destinations().any(|it| it == Destination::External(to)),
+        })
+    };
     state.gateway.wait_until_unrouted(Duration::ZERO, is_routed).await;
-    debug!(client = %connection.client, service = %backend.service, "closing a connection that lost its route");
+    debug!(client = %connection.client, port = connection.port, "closing a connection that lost its route");
 }
 
 #[cfg(test)]

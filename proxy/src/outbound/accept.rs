@@ -7,4 +7,3 @@ pub(crate) mod downstream;
 pub(crate) mod listener;
 pub(crate) mod original_dst;
 pub(crate) mod own_clients;
-pub(crate) mod tcp_proxy;

@@ -104,7 +104,9 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
                 maintain_pools(&shared, &mut standby, &used);
                 // `openUntil` passes without a new view.
                 egress.close_denied_connections(&shared.views.load());
-                let routed = used.iter().map(|route| route.target.service.clone());
+                // Fallbacks stay loaded, because the registry may be down when they are needed.
+                let targets = used.iter().flat_map(|route| route.fallbacks.iter().chain([&route.target]));
+                let routed = targets.map(|target| target.service.clone());
                 shared.demand.refresh_usage(routed.chain(egress.pods.take_used_services()));
             }
         }

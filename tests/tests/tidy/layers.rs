@@ -36,7 +36,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "proxy/src/outbound",
-        "settings local_reply inspector upstream policy routing egress accept maintenance pool_metrics",
+        "settings local_reply inspector upstream policy routing egress dispatch accept maintenance pool_metrics",
     ),
     (
         "mesh/migrate/src",

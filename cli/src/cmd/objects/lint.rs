@@ -7,7 +7,7 @@ use mesh::{
     edge::GatewayReviewer,
     limits,
     model::{ConfigObject, ExportAudience, Namespace, ObjectId, RegionId, TenantId, Timestamp},
-    route::ObjectReviewer,
+    route::{ObjectReviewer, warn_about_new_effects},
     rules::{self, FieldFinding, FindingSeverity, IngressRole, ObjectMetadata, RecordSpec, Spec},
 };
 use serde_json::Value;
@@ -79,7 +79,14 @@ pub(super) fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectAp
     let (mut reviewer, mut gateways) = (ObjectReviewer::new(&view), GatewayReviewer::new(&view));
     for (id, at) in &objects {
         let parsed = view.object(id);
-        let findings = parsed.map(|parsed| [reviewer.review(parsed), gateways.review(parsed)].concat());
+        let findings = parsed.map(|parsed| {
+            [
+                reviewer.review(parsed),
+                gateways.review(parsed),
+                Vec::from_iter(warn_about_new_effects(&view, parsed)),
+            ]
+            .concat()
+        });
         let located = LocatedFinding::locate_all(findings.unwrap_or_default(), &sources[*at]);
         lines[*at].findings.extend(located);
     }

@@ -106,6 +106,16 @@ spec:
                 localOnly:
                   description: Whether only this region may serve requests.
                   type: boolean
+                fallback:
+                  description: The services or subsets that take the requests, in order, while no region can serve them.
+                  type: array
+                  items:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    properties:
+                      service: {type: string}
+                      subset: {type: string}
+                      port: {type: integer}
                 maxRemotePercent:
                   description: The share of requests that may leave the region while it has a healthy endpoint.
                   type: integer

@@ -146,14 +146,6 @@ impl<'a> GatewayReviewer<'a> {
             findings.extend(problem.map(|it| FieldFinding::warning("spec.rules", it.message)));
             let missing = list_route_destinations(routes).find_map(|to| describe_missing_port(self.view, to));
             findings.extend(missing.map(|text| FieldFinding::warning("spec.rules", text)));
-        } else if let Some(to) = list_route_destinations(routes).find(|to| to.host.service().is_none())
-            && routes.parents.is_empty()
-        {
-            let text = format!(
-                "an ingress responds with 503 for {}, which is not a service; a WorkloadEntry can add its IP address to one",
-                to.host
-            );
-            findings.push(FieldFinding::warning("spec", text));
         }
         findings
     }

@@ -198,7 +198,7 @@ impl RouteCompiler<'_> {
                 continue;
             }
             let rule = remove_scheme_matches(rule);
-            let is_last = matches.is_empty() || matches.iter().any(|at| is_catch_all(&rule.matches[*at]));
+            let is_last = matches.is_empty() || matches.iter().any(|at| rule.matches[*at].is_catch_all());
             compiled.extend(self.compile_rule(&rule, matches, ((u8::from(!is_last), 0), false, 0, 0)));
             if is_last {
                 break;
@@ -234,13 +234,4 @@ fn remove_scheme_matches(rule: &Arc<RouteRule>) -> Arc<RouteRule> {
         }
     }
     rule
-}
-
-fn is_catch_all(test: &RouteMatch) -> bool {
-    let rest = RouteMatch {
-        path: test.path.clone().filter(|path| path.rewritable_prefix() != Some("/")),
-        any_case: false,
-        ..test.clone()
-    };
-    rest.matches_everything()
 }

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     model::{ObjectId, ServiceName},
+    route::{ClientAttributes, ExternalResolver},
     rules::{
         RouteSet,
         gateway::{CertificateRef, GatewayParentKind, NamespacedName},
@@ -242,7 +243,16 @@ fn find_unresolved_backend(view: &View, id: &ObjectId, routes: &RouteSet, facts:
             "BackendNotFound",
             format!("service {service} is not found"),
         )),
-        Err(problem) => Some(problem),
+        Err(problem) => {
+            let client = ClientAttributes {
+                namespace: Some(id.namespace().clone()),
+                ..ClientAttributes::default()
+            };
+            ExternalResolver::new(view, id, &client, None)
+                .resolve(to)
+                .is_err()
+                .then_some(problem)
+        }
     })
 }
 

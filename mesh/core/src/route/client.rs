@@ -5,8 +5,8 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use crate::{
-    model::{Labels, Namespace},
-    rules::{MatchScope, gateway::NamespacedName},
+    model::{ClusterId, Labels, Locality, Namespace, place::place_labels},
+    rules::{DestinationRuleSpec, MatchScope, gateway::NamespacedName},
 };
 
 /// The client attributes that rules can match on.
@@ -22,6 +22,19 @@ impl ClientAttributes {
     pub(super) fn in_namespace(namespace: Option<&Namespace>) -> Self {
         let (namespace, labels) = (namespace.cloned(), Labels::default());
         Self { namespace, labels }
+    }
+
+    /// Adds the labels of the client's place, for `sourceLabels`. Its own labels win.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn placed_in(&self, locality: &Locality, cluster: &ClusterId) -> Self {
+        let place = place_labels(locality, cluster)
+            .into_iter()
+            .filter(|(key, _)| self.labels.get(key).is_none());
+        Self {
+            namespace: self.namespace.clone(),
+            labels: self.labels.iter().chain(place).collect(),
+        }
     }
 
     /// Whether a match with this scope applies to the client's traffic to `port`.
@@ -44,6 +57,12 @@ impl ClientAttributes {
             && scope.addresses.is_empty()
             && (scope.namespace.is_none() || scope.namespace == self.namespace)
             && self.labels.has_all(&scope.labels)
+    }
+
+    /// Whether a DestinationRule of `namespace` is exported to this client and selects it.
+    pub(super) fn uses_rule(&self, namespace: &Namespace, rule: &DestinationRuleSpec) -> bool {
+        let is_selected = self.namespace.as_ref() == Some(namespace) && self.labels.has_all(&rule.workloads);
+        self.is_in_namespaces(rule.clients.as_ref()) && (rule.workloads.is_empty() || is_selected)
     }
 
     /// Whether an object that is exported to these namespaces (`None` for all) applies to this client.

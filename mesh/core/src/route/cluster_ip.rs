@@ -36,7 +36,7 @@ pub fn build_cluster_ip_entry(
         *selector.cluster_ips.first()?,
     );
     let has_all_pods = |name| {
-        let subset = find_subset(&entry, view.region(), service, &source.client, name);
+        let subset = find_subset(&entry, view, service, &source.client, name);
         subset.is_some_and(|subset| selector.labels.has_all(&subset.labels))
     };
     let is_local = entry.service.as_ref()?.origins.contains(view.region()?)
@@ -53,7 +53,7 @@ pub fn build_cluster_ip_entry(
     }
     let needs_identity = selector.has_endpoint_tls
         || unloaded.needs_identity
-        || requires_istio_mutual(&entry, view.region(), (service, port, subset), &source.client)
+        || requires_istio_mutual(&entry, view, (service, port, subset), &source.client)
         || has_server_policy(view, selector);
     // On a TCP port that admits plain text, TLS belongs to the application.
     let accepts_mutual_tls = target.protocol.is_http()
@@ -143,7 +143,7 @@ pub fn may_dial_cluster_ip(view: &View, source: &RouteSource, own: &Namespace, t
         || unloaded.needs_identity
         || selector.has_endpoint_tls
         || RouteTable::compile(view, entry, &target, &source.client).has_rules()
-        || requires_istio_mutual(entry, view.region(), port, &source.client)
+        || requires_istio_mutual(entry, view, port, &source.client)
         || has_server_policy(view, selector))
 }
 

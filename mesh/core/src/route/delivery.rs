@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use crate::{
     model::{Namespace, ServiceName},
     rules::{
-        DestinationRuleSpec, HeaderPolicy, ParsedObject, RouteBackend, RouteMatch, RouteRule, RouteSet, RuleHost, Spec,
-        TrafficKind, access::is_root_namespace,
+        DestinationRuleSpec, ParsedObject, RouteMatch, RouteSet, RuleHost, Spec, TrafficKind, access::is_root_namespace,
     },
     view::summary::RuleFact,
 };
@@ -68,6 +67,16 @@ impl RuleDelivery {
             let services: BTreeSet<_> = destinations.chain(parsed.rule.services()).collect();
             delivery.services = services.into_iter().cloned().collect();
         }
+        match &parsed.rule {
+            Spec::Failover(policy) => delivery
+                .services
+                .extend(policy.fallback.iter().filter_map(|to| to.host.service()).cloned()),
+            // The rules for `example.shop` in the namespace `shop` are filed under a service.
+            Spec::Outside(entry) => delivery
+                .services
+                .extend(entry.hosts.iter().filter_map(|it| ServiceName::parse(it).ok())),
+            _ => {}
+        }
         match (&parsed.rule, delivery.recipients.first().cloned()) {
             (Spec::Tokens(tokens), Some(Recipients::In(_))) => {
                 delivery.fact = Some(RuleFact::Tokens(tokens.selector.clone()))
@@ -83,6 +92,14 @@ impl RuleDelivery {
             _ => {}
         }
         delivery
+    }
+
+    /// No sidecar loads a service that is not registered, so routes that serve its name go to all.
+    pub fn cover_unregistered_hosts(&mut self, parsed: &ParsedObject, is_registered: impl Fn(&ServiceName) -> bool) {
+        let mut hosts = parsed.rule.routes().into_iter().flat_map(RouteSet::redirected_services);
+        if !hosts.all(is_registered) && !self.recipients.contains(&Recipients::All) {
+            self.recipients.push(Recipients::All);
+        }
     }
 }
 
@@ -116,6 +133,8 @@ fn find_recipients(parsed: &ParsedObject) -> Vec<Recipients> {
         }
         _ if is_root_namespace(namespace) => all,
         rule if !rule.policy_targets().is_empty() => Vec::new(),
+        // TLS is for external hosts, which no sidecar loads.
+        Spec::Destinations(rule) if rule.has_tls() => all,
         Spec::Destinations(rule) => callers_of(&rule.host).map_or(all, |callers| vec![callers]),
         Spec::Split(split) => vec![Recipients::CallersOf(split.progress.service.clone())],
         Spec::Failover(policy) if policy.excludes(id.region(), id.region()) => all,
@@ -189,25 +208,8 @@ fn summarize_routes(routes: &RouteSet, service: &ServiceName) -> Result<RuleFact
         .filter_map(|it| it.to.port)
         .filter(|port| Some(*port) != parent.port)
         .collect();
-    match rules().all(|rule| is_plain(rule)) && ports.len() <= usize::from(parent.port.is_none()) {
+    match rules().all(|rule| rule.is_plain()) && ports.len() <= usize::from(parent.port.is_none()) {
         true => Ok(RuleFact::PlainRoutes(service.name().into(), ports.first().copied())),
         false => Err(NeededInFull),
     }
-}
-
-/// Whether the rule passes requests and responses on unchanged, to any endpoint.
-fn is_plain(rule: &RouteRule) -> bool {
-    let plain = RouteRule {
-        timeout: rule.timeout,
-        retry: rule.retry.clone(),
-        ..RouteRule::new(
-            rule.traffic,
-            rule.name.clone(),
-            rule.matches.clone(),
-            rule.action.clone(),
-        )
-    };
-    let is_plain_backend =
-        |it: &RouteBackend| it.to.subset.is_none() && it.authority.is_none() && it.headers == HeaderPolicy::default();
-    *rule == plain && rule.action.backends().iter().all(is_plain_backend)
 }

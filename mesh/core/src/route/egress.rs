@@ -4,32 +4,35 @@
 
 mod auth_services;
 mod cache;
-mod entries;
+mod destination_rules;
+pub(super) mod entries;
 mod gateway;
 pub(super) mod guardrails;
+mod host_routes;
 mod sidecar;
 
 use std::{
-    cmp::Reverse,
     collections::{HashMap, HashSet},
     net::IpAddr,
     sync::Arc,
 };
 
 use self::{
+    destination_rules::find_tls_settings,
     entries::{NamespacePrecedence, ServiceEntries},
     guardrails::EgressGuardrails,
     sidecar::RegistryOnlyPolicy,
 };
 use super::{
-    ClientAttributes,
+    ClientAttributes, ExternalTarget,
     table::delegate::{inline_delegates, is_only_delegate},
 };
 use crate::{
-    model::{Namespace, ObjectId, ServiceName, Timestamp},
+    model::{Labels, Namespace, ObjectId, ServiceName, Timestamp},
+    names::host::strip_service_suffix,
     rules::{
         ClientTlsSettings, DestinationRuleSpec, EgressPolicySpec, ParsedObject, RequestAttributes, RouteMatch,
-        RouteRule, RouteSet, RuleHost, Spec, TrafficKind, TrafficPolicy,
+        RouteRule, RouteSet, RuleHost, ServiceEntrySpec, Spec, TrafficKind,
         access::{NormalizedPath, is_root_namespace},
     },
     view::View,
@@ -56,7 +59,7 @@ pub struct EgressRoutes {
     destination_rules: HashMap<String, Arc<ParsedObject>>,
     /// Every DestinationRule for a wildcard, after the end that its hosts share, such as `.example.com`.
     wildcard_rules: Vec<(Box<str>, Arc<ParsedObject>)>,
-    /// The VirtualService that applies to each host or wildcard, if it sets a timeout, retries or a tag, or may select TLS.
+    /// The VirtualService that applies to each host or wildcard, unless it changes nothing.
     virtual_services: HashMap<String, Arc<ParsedObject>>,
 }
 
@@ -86,6 +89,20 @@ impl ExternalRoute {
     #[must_use]
     pub fn depends_on_protocol(&self) -> bool {
         self.tls.is_some() || self.virtual_service.is_some()
+    }
+
+    /// Keeps the endpoints that have `labels`. None is left if a gateway connects, because it knows no subset.
+    fn keep_subset(&mut self, entry: &ServiceEntrySpec, labels: Option<&Labels>) {
+        let is_member = entry
+            .endpoints
+            .iter()
+            .map(|it| labels.is_some_and(|labels| it.labels.has_all(labels)));
+        if is_member.clone().all(|it| it) {
+            return;
+        }
+        let all = std::iter::zip(self.endpoints.drain(..), self.weights.drain(..)).zip(is_member);
+        let kept = all.filter_map(|(endpoint, is_member)| (is_member && self.gateway.is_none()).then_some(endpoint));
+        (self.endpoints, self.weights) = kept.unzip();
     }
 
     /// Returns the indexes of `endpoints` in the order in which to try them: a random order in which each comes next
@@ -136,7 +153,7 @@ impl EgressRoutes {
             let is_trusted = NamespacePrecedence::for_object(parsed, client, None) != NamespacePrecedence::Other;
             let names_clients = is_trusted && parsed.rule.routes().is_some_and(RouteSet::names_clients);
             (
-                rule.map(|rule| (rule.workloads.is_empty(), !has_tls(rule))),
+                rule.map(|rule| (rule.workloads.is_empty(), !rule.has_tls())),
                 !names_clients,
             )
         });
@@ -151,13 +168,12 @@ impl EgressRoutes {
             has_request_policy(parsed)
                 // It hides the VirtualService of a wider host.
                 || has_wildcard_policy
-                || rules.any(|parsed| parsed.rule.destination_rule().is_some_and(has_tls))
+                || rules.any(|parsed| parsed.rule.destination_rule().is_some_and(DestinationRuleSpec::has_tls))
                 || routes_for_client.has_tls_under_wildcard(host)
         });
-        Self {
-            virtual_services,
-            ..routes_for_client
-        }
+        routes_for_client.virtual_services = virtual_services;
+        routes_for_client.allocate_route_addresses(view);
+        routes_for_client
     }
 
     /// Indexes a DestinationRule or VirtualService by host, unless the host has one of the same or higher precedence.
@@ -166,10 +182,7 @@ impl EgressRoutes {
         let client = &self.client;
         let is_callers = NamespacePrecedence::for_object(parsed, client, None) == NamespacePrecedence::Caller;
         let (index, hosts): (_, Vec<&RuleHost>) = match &parsed.rule {
-            Spec::Destinations(rule)
-                if client.is_in_namespaces(rule.clients.as_ref())
-                    && (rule.workloads.is_empty() || is_callers && client.labels.has_all(&rule.workloads)) =>
-            {
+            Spec::Destinations(rule) if client.uses_rule(parsed.object.id.namespace(), rule) => {
                 if let Some(end) = rule.host.to_string().strip_prefix('*').filter(|end| !end.is_empty()) {
                     self.wildcard_rules.push((end.into(), Arc::clone(parsed)));
                 }
@@ -188,10 +201,20 @@ impl EgressRoutes {
             }
             _ => return,
         };
-        // `example.com` is an external host unless the mesh has the service `example` in the namespace `com`.
+        // `example.com` is an external host unless the mesh has the service `example` in the namespace `com`. In that
+        // namespace it is more likely a service that has not started yet, so it needs a ServiceEntry or TLS.
+        let is_declared = |name: &ServiceName| {
+            let objects = view.entry_of(name).into_iter().flat_map(|entry| entry.rulings.values());
+            objects
+                .filter_map(|it| it.rule.destination_rule())
+                .any(DestinationRuleSpec::has_tls)
+                || self.entries.namespace_of(&name.to_string()).is_some()
+        };
         let is_external = |host: &&RuleHost| match host {
             RuleHost::Outside(_) | RuleHost::Wildcard(_) => true,
-            RuleHost::Service(name) => view.service(name).is_none() && name.namespace() != parsed.object.id.namespace(),
+            RuleHost::Service(name) => {
+                view.service(name).is_none() && (name.namespace() != parsed.object.id.namespace() || is_declared(name))
+            }
         };
         for host in hosts.into_iter().filter(is_external).map(ToString::to_string) {
             let namespace = self.entries.namespace_of(&host);
@@ -217,6 +240,19 @@ impl EgressRoutes {
         port: u16,
         now: Timestamp,
     ) -> Result<ExternalRoute, &ObjectId> {
+        self.route_to(dialed, claimed, port, None, now)
+    }
+
+    /// Like [`Self::route`], with the port and subset that a rule has `picked`.
+    #[doc(hidden)]
+    pub fn route_to(
+        &self,
+        dialed: &str,
+        claimed: Option<&str>,
+        port: u16,
+        picked: Option<&ExternalTarget>,
+        now: Timestamp,
+    ) -> Result<ExternalRoute, &ObjectId> {
         let dialed = canonicalize_host(dialed);
         let claimed = claimed
             .filter(|_| dialed.parse::<IpAddr>().is_ok())
@@ -228,8 +264,11 @@ impl EgressRoutes {
             (Err(denier), None) => return Err(denier),
         };
         let fallback = if may_keep_dialed { &dialed } else { host };
-        let (origination, tls_namespace) = self.tls_origination(host, port).unzip();
+        let (origination, tls_namespace) = self.tls_origination(host, port, picked).unzip();
         let (tls_port, tls) = origination.unzip();
+        if let Some(other) = picked.filter(|it| it.port != port && tls.is_none()) {
+            return self.route_to(&dialed, claimed.as_deref(), other.port, picked, now);
+        }
         let upstream_port = tls_port.unwrap_or(port);
         let virtual_service = find_by_host(&self.virtual_services, host).filter(|parsed| has_request_policy(parsed));
         let entry = self.entries.find(host, upstream_port);
@@ -253,7 +292,7 @@ impl EgressRoutes {
             port,
             server_name: (*host != dialed).then(|| host.clone()),
         };
-        let route = ExternalRoute {
+        let mut route = ExternalRoute {
             gateway: gateway.map(|gateway| Box::new((gateway.clone(), target()))),
             tls_namespace: tls_namespace.cloned(),
             endpoints,
@@ -267,6 +306,9 @@ impl EgressRoutes {
             port,
             virtual_service: virtual_service.cloned(),
         };
+        if let (Some(entry), Some(subset)) = (entry, picked.and_then(|it| it.subset.as_deref())) {
+            route.keep_subset(entry, self.find_subset_labels(host, subset));
+        }
         self.check_guardrails(&route, now).map(|()| route)
     }
 
@@ -284,62 +326,6 @@ impl EgressRoutes {
             return Some(required);
         }
         list_policies(&self.policies).find_map(|(_, egress)| egress.gateway.as_ref())
-    }
-
-    /// Returns the DestinationRules of a host in the order in which they are searched for TLS settings. As in Istio, a
-    /// wildcard in a preferred namespace comes before the most specific rule. Unlike there, that rule still applies
-    /// if the wildcard has no TLS: a rule for a whole domain must not switch encryption off.
-    fn find_destination_rules(&self, host: &str) -> impl Iterator<Item = &Arc<ParsedObject>> {
-        let nearest = find_by_host(&self.destination_rules, host);
-        let wildcards = || self.wildcard_rules.iter().filter(|(end, _)| host.ends_with(&**end));
-        let preferred = nearest.filter(|_| wildcards().next().is_some()).and_then(|nearest| {
-            let namespace = self.entries.namespace_of(host);
-            let precedence = |parsed: &ParsedObject| NamespacePrecedence::for_object(parsed, &self.client, namespace);
-            let (_, best) = wildcards().min_by_key(|(end, parsed)| (precedence(parsed), Reverse(end.len())))?;
-            (precedence(best) < precedence(nearest)).then_some(best)
-        });
-        preferred.into_iter().chain(nearest)
-    }
-
-    /// Whether `host` is a wildcard that covers the host of a DestinationRule with TLS.
-    fn has_tls_under_wildcard(&self, host: &str) -> bool {
-        let Some(end) = host.strip_prefix('*') else {
-            return false;
-        };
-        let mut rules = self.destination_rules.iter();
-        rules.any(|(host, parsed)| host.ends_with(end) && parsed.rule.destination_rule().is_some_and(has_tls))
-    }
-
-    /// The TLS that the proxy originates for a port, the port that it connects to, and the namespace of the rule.
-    ///
-    /// A route to a port or subset with TLS applies to the whole port, whatever else it matches: encrypting too much is the safe error.
-    fn tls_origination(&self, host: &str, port: u16) -> Option<((u16, ClientTlsSettings), &Namespace)> {
-        let mut rules = self.find_destination_rules(host).peekable();
-        rules.peek()?;
-        let nearest = find_by_host(&self.virtual_services, host);
-        // Another namespace that names the host must not switch off the TLS that a wildcard selects.
-        let precedence = |parsed: &ParsedObject| NamespacePrecedence::for_object(parsed, &self.client, None);
-        let foreign = nearest.filter(|parsed| precedence(parsed) == NamespacePrecedence::Other);
-        let wildcard = foreign.and_then(|_| find_by_wildcard(&self.virtual_services, host));
-        let objects = wildcard.into_iter().chain(nearest);
-        let routes = objects.filter_map(|parsed| parsed.rule.routes());
-        let is_for_port = |route: &&Arc<RouteRule>| {
-            let mut matches = route.matches.iter();
-            route.traffic == TrafficKind::Http
-                && (route.matches.is_empty() || matches.any(|test| self.client.matches_scope(&test.scope, port)))
-        };
-        let routes = routes.flat_map(|routes| &routes.rules).filter(is_for_port);
-        let backends = routes.flat_map(|route| route.action.backends());
-        let destinations = backends
-            .map(|backend| &backend.to)
-            .filter(|to| matches!(to.host, RuleHost::Wildcard(_)) || to.host.to_string() == host);
-        let destinations = destinations.map(|to| (to.port.unwrap_or(port), to.subset.as_deref()));
-        let candidates = destinations.chain([(port, None)]);
-        rules.find_map(|rule| {
-            let mut candidates = candidates.clone();
-            let found = candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)));
-            found.map(|found| (found, rule.object.id.namespace()))
-        })
     }
 
     fn has_rules(&self, host: &str, port: u16) -> bool {
@@ -370,7 +356,12 @@ impl EgressRoutes {
     /// The virtual addresses that DNS returns for a host to an application whose traffic is captured.
     #[must_use]
     pub fn virtual_addresses(&self, host: &str) -> Option<[IpAddr; 2]> {
-        self.entries.addresses_of(&canonicalize_host(host))
+        let host = canonicalize_host(host);
+        let service = || {
+            self.entries
+                .addresses_of(&format!("{}.svc", strip_service_suffix(&host)))
+        };
+        self.entries.addresses_of(&host).or_else(service)
     }
 
     /// The host that has this virtual address.
@@ -446,26 +437,14 @@ fn find_by_wildcard<'a>(index: &'a HashMap<String, Arc<ParsedObject>>, host: &st
     wildcards.find_map(|wildcard| index.get(&wildcard))
 }
 
-fn find_tls_settings(destination_rule: &ParsedObject, port: u16, subset: Option<&str>) -> Option<ClientTlsSettings> {
-    let rule = destination_rule.rule.destination_rule()?;
-    let policy = rule.policies.merge_over(&TrafficPolicy::default(), port);
-    match rule.subsets.iter().find(|known| Some(&*known.name) == subset) {
-        Some(subset) => subset.policies.merge_over(&policy, port).tls,
-        None => policy.tls,
-    }
-}
-
-fn has_tls(rule: &DestinationRuleSpec) -> bool {
-    rule.all_policies().any(|policy| policy.tls.is_some())
-}
-
 fn has_request_policy(virtual_service: &ParsedObject) -> bool {
     let routes = virtual_service.rule.routes();
     routes.is_some_and(|routes| {
         routes
             .rules
             .iter()
-            .any(|rule| rule.timeout.is_some() || rule.retry.is_some() || rule.has_personal_data)
+            .any(|rule| rule.timeout.is_some() || rule.retry.is_some())
+            || routes.changes_traffic()
     })
 }
 

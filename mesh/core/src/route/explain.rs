@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use super::{
-    ClientAttributes, EndpointPath, FailoverPlan, HealthObservations, PlanAvailability, RankReason, RouteDecision,
-    RouteEntry, RouteQuery, RouteSource, RouteTable, RouteTarget, TierKey, build_plan, find_subset, plan::is_stand_in,
+    ClientAttributes, Destination, EgressRoutes, EndpointPath, ExternalTarget, FailoverPlan, HealthObservations,
+    PlanAvailability, RankReason, RouteDecision, RouteEntry, RouteQuery, RouteSource, RouteTable, RouteTarget, TierKey,
+    build_plan, find_subset, list_fallbacks, plan::is_stand_in,
 };
 use crate::{
     model::{ClusterId, Endpoint, EndpointId, EndpointState, RegionId, ServiceName, Timestamp, Zone},
@@ -73,7 +74,11 @@ pub fn explain_routing<E: HealthObservations>(
     last: Option<&RouteTable>,
     evidence: impl Fn(&RouteTarget) -> E,
 ) -> RouteExplanation {
-    let newest = RouteTable::compile(query.view, query.entry, target, &query.source.client);
+    let client = query
+        .source
+        .client
+        .placed_in(&query.source.locality, &query.source.cluster);
+    let newest = RouteTable::compile(query.view, query.entry, target, &client);
     let kept = last.filter(|last| newest.should_keep_previous(last, query.view, &query.source.client));
     let table = kept.unwrap_or(&newest);
     let is_http = target.protocol.is_http();
@@ -84,9 +89,7 @@ pub fn explain_routing<E: HealthObservations>(
     };
     let (mut rule, mut explanation) = (None, RuleExplanation::new());
     match decision {
-        RouteDecision::Free => {
-            explanation.verdict = explanation.add_destination(query, target, "", 1.0, &evidence(target))
-        }
+        RouteDecision::Free => explanation.verdict = explanation.add_with_fallbacks(query, target, "", 1.0, &evidence),
         RouteDecision::Nobody if is_http => {
             "no rule matches this request: the response is 404".clone_into(&mut explanation.verdict);
         }
@@ -134,11 +137,25 @@ pub fn explain_rule<E: HealthObservations>(
     evidence: impl Fn(&RouteTarget) -> E,
 ) -> RuleExplanation {
     let (mut explanation, mut verdicts) = (RuleExplanation::new(), vec![entry.describe_action()]);
+    for (at, backend) in entry
+        .rule
+        .action
+        .backends()
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| it.weight > 0)
+    {
+        match entry.destination(at) {
+            None => explanation.level = PlanAvailability::Nobody,
+            Some(Destination::External(target)) => {
+                let verdict = explanation.add_external(view, &source.client, target, now);
+                verdicts.push(format!("{}: {verdict}", backend.to));
+            }
+            Some(Destination::Service(_)) => {}
+        }
+    }
     for (share, backend, target) in compute_backend_shares(entry) {
-        let Some(target) = target else {
-            explanation.level = PlanAvailability::Nobody;
-            continue;
-        };
+        let Some(target) = target else { continue };
         let Some(part) = service_with_subset_endpoints(view, target, &source.client) else {
             continue;
         };
@@ -154,7 +171,7 @@ pub fn explain_rule<E: HealthObservations>(
             now,
         };
         let to = backend.to.to_string();
-        let verdict = explanation.add_destination(&query, target, &to, share, &evidence(target));
+        let verdict = explanation.add_with_fallbacks(&query, target, &to, share, &evidence);
         verdicts.push(format!("{to}: {verdict}"));
     }
     explanation.verdict = verdicts.join("\n");
@@ -180,7 +197,7 @@ pub(super) fn service_with_subset_endpoints(
     let (_, entry) = view.service(&target.service)?;
     match target.subset.as_deref() {
         Some(name) => {
-            let subset = find_subset(entry, view.region(), &target.service, client, name)?;
+            let subset = find_subset(entry, view, &target.service, client, name)?;
             Some(entry.subset(&subset.labels))
         }
         None => Some(ServiceEntry::clone(entry)),
@@ -194,6 +211,62 @@ impl RuleExplanation {
             verdict: String::new(),
             rows: Vec::new(),
         }
+    }
+
+    fn add_external(
+        &mut self,
+        view: &View,
+        client: &ClientAttributes,
+        target: &ExternalTarget,
+        now: Timestamp,
+    ) -> String {
+        match EgressRoutes::compile(view, client).route_to(&target.host, None, target.port, Some(target), now) {
+            Ok(route) if route.endpoints.is_empty() => {
+                self.level = PlanAvailability::Nobody;
+                "outside the mesh, and its subset has no usable endpoint".to_owned()
+            }
+            Ok(route) if route.tls.is_some() => "outside the mesh, with TLS".to_owned(),
+            Ok(_) => "outside the mesh, without TLS".to_owned(),
+            Err(policy) => {
+                self.level = PlanAvailability::Nobody;
+                format!("outside the mesh, and {policy} does not allow it")
+            }
+        }
+    }
+
+    /// Like [`Self::add_destination`], but the share goes to the first fallback that is up while the target is down.
+    fn add_with_fallbacks<E: HealthObservations>(
+        &mut self,
+        query: &RouteQuery<'_>,
+        target: &RouteTarget,
+        to: &str,
+        share: f64,
+        evidence: impl Fn(&RouteTarget) -> E,
+    ) -> String {
+        let fallbacks = list_fallbacks(query.view, target, &query.source.client);
+        let is_down = !fallbacks.is_empty() && build_plan(query, &evidence(target)).is_down();
+        let mut notes = String::new();
+        for fallback in &fallbacks {
+            let Some(entry) = service_with_subset_endpoints(query.view, fallback, &query.source.client) else {
+                continue;
+            };
+            let (other, name) = (fallback.as_query(query, &entry), fallback.describe());
+            if build_plan(&other, &evidence(fallback)).is_down() {
+                notes += &format!("; its fallback {name} is down");
+            } else if is_down {
+                let level = self.level.max(PlanAvailability::LastResort);
+                let verdict = self.add_destination(&other, fallback, &name, share, &evidence(fallback));
+                self.add_destination(query, target, to, 0.0, &evidence(target));
+                self.level = level;
+                return format!(
+                    "{} is down, so its fallback {name} serves: {verdict}",
+                    target.describe()
+                );
+            } else {
+                notes += &format!("; its fallback {name} is ready");
+            }
+        }
+        self.add_destination(query, target, to, share, &evidence(target)) + &notes
     }
 
     /// Adds a row per endpoint for one route destination, which gets `share` of the requests. Returns a summary line.

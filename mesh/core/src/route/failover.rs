@@ -4,7 +4,9 @@
 use super::EvidenceKinds;
 use crate::{
     model::{Namespace, ObjectId, RegionId, ServiceName},
-    rules::{BasisPoints, EvidenceMode, FailoverPolicySpec, ParsedObject, Spec, access::ROOT_NAMESPACES},
+    rules::{
+        BasisPoints, EvidenceMode, FailoverPolicySpec, ParsedObject, RouteDestination, Spec, access::ROOT_NAMESPACES,
+    },
     view::View,
 };
 
@@ -72,10 +74,25 @@ impl<'a> FailoverPolicies<'a> {
         self.ranked.iter().any(|(_, spec)| spec.has_exclusions())
     }
 
+    /// Whether each of `others` that can exclude a region is also one of these.
+    pub(super) fn has_exclusions_of(&self, others: &Self) -> bool {
+        others
+            .ranked
+            .iter()
+            .all(|it| !it.1.has_exclusions() || self.ranked.contains(it))
+    }
+
     /// Returns the peer regions that are tried first, in order.
     #[must_use]
     pub fn order(&self) -> &'a [RegionId] {
         self.most_specific(|spec| spec.order.as_deref()).unwrap_or_default()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fallback(&self) -> &'a [RouteDestination] {
+        self.most_specific(|spec| Some(&spec.fallback[..]).filter(|it| !it.is_empty()))
+            .unwrap_or_default()
     }
 
     /// Returns the fraction of requests that may leave the region while it has a healthy endpoint.

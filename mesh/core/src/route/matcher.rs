@@ -170,15 +170,38 @@ pub fn may_be_external(authority: &str, view: &View, own: &Namespace) -> bool {
     if SERVICE_SUFFIXES.iter().chain(&[REGION_SUFFIX]).any(has_suffix) {
         return false;
     }
-    let Some((name, namespace)) = lower.split_once('.') else {
+    let Some((name, namespace)) = lower.split_once('.').filter(|(_, rest)| !rest.contains('.')) else {
         return true;
     };
+    if is_declared_external(&lower, view, own) {
+        return true;
+    }
     // A configuration object for `example.com` looks like one for the service `example` in namespace `com`, but must
     // not make `com` count as a mesh namespace.
     let mut neighbors = view
         .services_in(namespace)
         .filter_map(|(_, entry)| entry.service.as_deref());
     namespace != own.as_str() && !neighbors.any(|it| it.name.name() == name || !it.is_only_imported(view.region()))
+}
+
+/// Whether a ServiceEntry says that a name like `example.shop` is no service. Unrelated namespaces have no say in that.
+fn is_declared_external(host: &str, view: &View, own: &Namespace) -> bool {
+    let Some(name) = ServiceName::parse(host)
+        .ok()
+        .filter(|name| view.service(name).is_none())
+    else {
+        return false;
+    };
+    view.service_entries.iter().any(|parsed| {
+        let namespace = parsed.object.id.namespace();
+        let is_trusted = namespace == own || namespace == name.namespace() || is_root_namespace(namespace);
+        let Spec::Outside(entry) = &parsed.rule else {
+            return false;
+        };
+        is_trusted
+            && entry.hosts.iter().any(|it| **it == *host)
+            && entry.clients.as_ref().is_none_or(|all| all.contains(own))
+    })
 }
 
 /// The port for a client that names none: 80, or else the only HTTP port, or else the only port.

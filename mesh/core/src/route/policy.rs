@@ -1,6 +1,6 @@
 //! Resolves the DestinationRule policy that applies to a client. The client's namespace, the service's and the root
 //! namespace are tried in order, and the first with any rule wins. Subsets defined in the service's namespace always
-//! stay visible. Deterministic, no I/O.
+//! stay visible. A wildcard is the default for services without a rule. Deterministic, no I/O.
 
 pub(super) mod precedence;
 
@@ -14,33 +14,57 @@ use crate::{
         ConsistentHashKey, DestinationRuleSpec, EndpointSubset, LbAlgorithm, ServiceSelectorSpec, Spec, TrafficPolicy,
         access::ROOT_NAMESPACES, rollout::rollout_version,
     },
-    view::ServiceEntry,
+    view::{ServiceEntry, View},
 };
 
-/// Returns the traffic policy that `client` applies to `target`. `own` is the view's region.
+/// Where DestinationRules are looked up: in a view, or only among those that one region has for the service itself.
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub struct RuleScope<'a> {
+    region: Option<&'a RegionId>,
+    view: Option<&'a View>,
+}
+
+impl<'a> From<&'a View> for RuleScope<'a> {
+    fn from(view: &'a View) -> Self {
+        Self {
+            region: view.region(),
+            view: Some(view),
+        }
+    }
+}
+
+impl<'a> From<Option<&'a RegionId>> for RuleScope<'a> {
+    fn from(region: Option<&'a RegionId>) -> Self {
+        Self { region, view: None }
+    }
+}
+
+/// Returns the traffic policy that `client` applies to `target`.
 #[must_use]
-pub fn find_effective_policy(
-    entry: &ServiceEntry,
-    own: Option<&RegionId>,
+pub fn find_effective_policy<'a>(
+    entry: &'a ServiceEntry,
+    scope: impl Into<RuleScope<'a>>,
     target: &RouteTarget,
     client: &ClientAttributes,
 ) -> TrafficPolicy {
     policy_for_port(
         entry,
-        own,
+        scope,
         (&target.service, target.port, target.subset.as_deref()),
         client,
     )
 }
 
 /// Returns the traffic policy that `client` applies to a port of a service or subset.
-pub(super) fn policy_for_port(
-    entry: &ServiceEntry,
-    own: Option<&RegionId>,
+pub(super) fn policy_for_port<'a>(
+    entry: &'a ServiceEntry,
+    scope: impl Into<RuleScope<'a>>,
     (service, port, subset): (&ServiceName, u16, Option<&str>),
     client: &ClientAttributes,
 ) -> TrafficPolicy {
-    let rules = ApplicableDestinationRules::new(entry, own, service, client);
+    let scope = scope.into();
+    let rules = ApplicableDestinationRules::new(entry, scope, service, client);
     let whole = rules.first.iter().find(|rule| !rule.policies.is_empty());
     let whole = whole.map(|rule| rule.policies.merge_over(&TrafficPolicy::default(), port));
     let whole = whole.unwrap_or_default();
@@ -49,7 +73,7 @@ pub(super) fn policy_for_port(
         Some(subset) => subset.policies.merge_over(&whole, port),
         None => whole,
     };
-    if has_session_affinity(entry, own) {
+    if has_session_affinity(entry, scope.region) {
         let balance = policy.balance.get_or_insert_default();
         // A DestinationRule's own hash key is more specific than the client's address.
         if !matches!(balance.choice, LbAlgorithm::Hash(_)) {
@@ -82,13 +106,13 @@ pub(super) fn local_selectors<'a>(
 
 /// Whether a DestinationRule sets `ISTIO_MUTUAL` for a client of a port of a service or subset.
 #[must_use]
-pub fn requires_istio_mutual(
-    entry: &ServiceEntry,
-    own: Option<&RegionId>,
+pub fn requires_istio_mutual<'a>(
+    entry: &'a ServiceEntry,
+    scope: impl Into<RuleScope<'a>>,
     (service, port, subset): (&ServiceName, u16, Option<&str>),
     client: &ClientAttributes,
 ) -> bool {
-    let rules = ApplicableDestinationRules::new(entry, own, service, client);
+    let rules = ApplicableDestinationRules::new(entry, scope.into(), service, client);
     let of_subset = subset.and_then(|name| rules.subset(name)?.policies.is_istio_mutual(port));
     let of_host = || rules.first.iter().find_map(|rule| rule.policies.is_istio_mutual(port));
     of_subset.or_else(of_host).unwrap_or(false)
@@ -98,13 +122,13 @@ pub fn requires_istio_mutual(
 #[must_use]
 pub fn find_subset<'a>(
     entry: &'a ServiceEntry,
-    own: Option<&RegionId>,
+    scope: impl Into<RuleScope<'a>>,
     service: &ServiceName,
     client: &ClientAttributes,
     name: &str,
 ) -> Option<&'a EndpointSubset> {
     let name = rollout_version(name).unwrap_or(name);
-    let defined = ApplicableDestinationRules::new(entry, own, service, client).subset(name);
+    let defined = ApplicableDestinationRules::new(entry, scope.into(), service, client).subset(name);
     // A rollout implicitly defines subsets for versions that no DestinationRule defines.
     let splits = entry.rulings.values().filter_map(|parsed| match &parsed.rule {
         Spec::Split(split) => Some(&split.subsets),
@@ -123,7 +147,22 @@ struct ApplicableDestinationRules<'a> {
 }
 
 impl<'a> ApplicableDestinationRules<'a> {
-    fn new(entry: &'a ServiceEntry, own: Option<&RegionId>, service: &ServiceName, client: &ClientAttributes) -> Self {
+    fn new(entry: &'a ServiceEntry, scope: RuleScope<'a>, service: &ServiceName, client: &ClientAttributes) -> Self {
+        let mut rules = Self::for_exact_host(entry, scope.region, service, client);
+        if rules.first.is_empty() {
+            rules
+                .first
+                .extend(scope.view.and_then(|view| find_wildcard_rule(view, service, client)));
+        }
+        rules
+    }
+
+    fn for_exact_host(
+        entry: &'a ServiceEntry,
+        own: Option<&RegionId>,
+        service: &ServiceName,
+        client: &ClientAttributes,
+    ) -> Self {
         if entry.rulings.is_empty() {
             return Self::default();
         }
@@ -150,6 +189,32 @@ impl<'a> ApplicableDestinationRules<'a> {
     }
 }
 
+/// Returns the most specific wildcard of the first namespace that has one.
+fn find_wildcard_rule<'a>(
+    view: &'a View,
+    service: &ServiceName,
+    client: &ClientAttributes,
+) -> Option<&'a DestinationRuleSpec> {
+    view.wildcard_rules.iter().next()?;
+    let roots = ROOT_NAMESPACES.map(Namespace::parse);
+    let mut namespaces = client
+        .namespace
+        .iter()
+        .chain([service.namespace()])
+        .chain(roots.iter().flatten());
+    namespaces.find_map(|namespace| {
+        let ranked = view.wildcard_rules.get(namespace).filter_map(|parsed| {
+            let rule = parsed
+                .rule
+                .destination_rule()
+                .filter(|rule| client.uses_rule(namespace, rule))?;
+            let distance = rule.host.wildcard_distance(service)?;
+            Some((rule, (distance, rule.workloads.is_empty(), parsed.creation_order())))
+        });
+        ranked.min_by_key(|(_, rank)| *rank).map(|(rule, _)| rule)
+    })
+}
+
 /// Returns one namespace's DestinationRules that apply to a client: those with a workload selector first, then by age.
 fn find_namespace_rules<'a>(
     entry: &'a ServiceEntry,
@@ -157,13 +222,8 @@ fn find_namespace_rules<'a>(
     namespace: &Namespace,
     client: &ClientAttributes,
 ) -> Vec<&'a DestinationRuleSpec> {
-    let is_own = client.namespace.as_ref() == Some(namespace);
-    let has_labels = |destinations: &DestinationRuleSpec| {
-        destinations.workloads.is_empty() || is_own && client.labels.has_all(&destinations.workloads)
-    };
-    let mut rules = find_effective_objects(entry, own, Spec::destination_rule, |parsed, destinations| {
-        let is_there = parsed.object.id.namespace() == namespace;
-        is_there && client.is_in_namespaces(destinations.clients.as_ref()) && has_labels(destinations)
+    let mut rules = find_effective_objects(entry, own, Spec::destination_rule, |parsed, rule| {
+        parsed.object.id.namespace() == namespace && client.uses_rule(namespace, rule)
     });
     rules.sort_by_key(|(_, destinations)| destinations.workloads.is_empty());
     rules.into_iter().map(|(_, destinations)| destinations).collect()

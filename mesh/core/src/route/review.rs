@@ -2,9 +2,11 @@
 //! conflicting routes. Shared by `isthmus lint`, which sees only some files, and the registry, which sees all objects.
 //! Deterministic, no I/O.
 
+mod destinations;
 mod guardrails;
 mod regions;
 mod routes;
+pub(super) mod upgrade;
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,7 +17,7 @@ pub use self::{
     routes::{explain_blocked_rollout, find_competing_router, find_indirectly_routed_services},
 };
 use super::{
-    ClientAttributes, find_subset,
+    ClientAttributes,
     table::{claim::RouteConflictFinder, delegate::is_only_delegate, has_undefined_subset},
 };
 use crate::{
@@ -190,11 +192,10 @@ impl<'a> ObjectReviewer<'a> {
     }
 
     fn check_routes(&mut self, parsed: &ParsedObject, routes: &RouteSet) -> Vec<FieldFinding> {
-        let (parents, backends_of, destination) = match routes.style {
-            RouteMergeMode::Whole => ("spec.hosts", "route", ".destination"),
-            RouteMergeMode::Merged => ("spec.parentRefs", "backendRefs", ""),
+        let parents = match routes.style {
+            RouteMergeMode::Whole => "spec.hosts",
+            RouteMergeMode::Merged => "spec.parentRefs",
         };
-        let client = ClientAttributes::in_namespace(Some(parsed.object.id.namespace()));
         let mut findings = self.conflicts.find(parsed);
         let (view, id) = (self.view, &parsed.object.id);
         findings.extend(routes::check_without_hosts(view, parsed, routes));
@@ -204,21 +205,11 @@ impl<'a> ObjectReviewer<'a> {
         let hosts = routes.parents.iter().map(|parent| &parent.host).filter(|_| is_attached);
         let services = hosts.clone().filter_map(RuleHost::service);
         findings.extend(services.filter_map(|service| self.check_rollout_bypass(service, id, parents)));
-        findings.extend(hosts.filter_map(|host| self.check_host_registered(host, parents)));
-        let lists = routes.rules.chunk_by(|one, next| one.traffic == next.traffic);
-        for (at, rule) in lists.flat_map(|list| list.iter().enumerate()) {
-            let rules = match (routes.style, rule.traffic) {
-                (RouteMergeMode::Merged, _) => "rules",
-                (RouteMergeMode::Whole, TrafficKind::Http) => "http",
-                (RouteMergeMode::Whole, TrafficKind::Tls) => "tls",
-                (RouteMergeMode::Whole, TrafficKind::Tcp) => "tcp",
-            };
-            let place = format!("spec.{rules}[{at}].{backends_of}");
-            for (at, backend) in rule.action.backends().iter().enumerate() {
-                let text = self.describe_missing_backend(backend, rule.traffic, &client);
-                findings.extend(text.map(|text| FieldFinding::warning(&format!("{place}[{at}]{destination}"), text)));
-            }
-        }
+        let needed = hosts.filter(|host| !routes.leads_away_from(host));
+        findings.extend(needed.filter_map(|host| self.check_host_registered(host, parents)));
+        findings.extend(self.check_destinations(id, routes));
+        findings.extend(self.check_exports(parsed, routes));
+        findings.extend(self.check_external_hosts(id, routes));
         findings
     }
 
@@ -242,34 +233,6 @@ impl<'a> ObjectReviewer<'a> {
         self.has_services
             && self.view.service(service).is_none()
             && !self.external_hosts.contains(service.to_string().as_str())
-    }
-
-    /// Describes the service or subset that a backend refers to, if it is not defined.
-    fn describe_missing_backend(
-        &self,
-        backend: &RouteBackend,
-        traffic: TrafficKind,
-        client: &ClientAttributes,
-    ) -> Option<String> {
-        let (service, rejection) = (backend.to.host.service()?, traffic.describe_rejection(backend.missing));
-        let consequence = format!("its part of the {traffic} is {rejection}");
-        if self.is_unregistered(service) {
-            return Some(format!(
-                "service {service} is not registered yet; until then {consequence}"
-            ));
-        }
-        let (view, name) = (self.view, backend.to.subset.as_deref()?);
-        let entry = view.entry_of(service);
-        if entry.is_some_and(|entry| find_subset(entry, view.region(), service, client, name).is_some()) {
-            return None;
-        }
-        let mut objects = entry.into_iter().flat_map(|entry| entry.rulings.values());
-        let has_subsets = objects.any(|parsed| parsed.rule.destination_rule().is_some());
-        let consequence = format!("running clients keep their previous rules, and for new ones {consequence}");
-        Some(match has_subsets {
-            true => format!("no DestinationRule for {service} has a subset {name}; {consequence}"),
-            false => format!("there is no DestinationRule for {service} to define {name}; {consequence}"),
-        })
     }
 }
 

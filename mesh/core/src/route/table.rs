@@ -5,6 +5,7 @@ pub(super) mod canary;
 pub(super) mod claim;
 mod compile;
 pub(super) mod delegate;
+mod external;
 mod ingress;
 mod normalize;
 mod outline;
@@ -15,7 +16,7 @@ use http::HeaderMap;
 
 use self::compile::TableCompiler;
 pub(crate) use self::ingress::IngressCompiler;
-use super::{ClientAttributes, RouteTarget, find_subset, matcher::choose_port};
+use super::{ClientAttributes, Destination, ExternalTarget, RouteTarget, find_subset, matcher::choose_port};
 use crate::{
     model::{ObjectId, ServiceName},
     rules::{PathPrefixFilter, RequestAttributes, RouteBackend, RouteDestination, RouteMatch, RouteRule, TrafficKind},
@@ -34,10 +35,12 @@ pub struct RouteEntry {
     stem: PathPrefixFilter,
     /// Index of the first weighted backend whose subset is undefined.
     undefined_subset_at: Option<usize>,
-    /// The resolved target of each backend, or `None` if it cannot be resolved.
+    /// The service of each backend, or `None` if it is no service.
     pub targets: Box<[Option<RouteTarget>]>,
-    /// The resolved target of each mirror, or `None` if it cannot be resolved.
+    /// The same for each mirror.
     pub mirrors: Box<[Option<RouteTarget>]>,
+    /// The destinations outside the mesh, by their index among the backends and then the mirrors.
+    external: Box<[(usize, ExternalTarget)]>,
 }
 
 impl RouteEntry {
@@ -46,12 +49,16 @@ impl RouteEntry {
         rule: Arc<RouteRule>,
         matches: Box<[usize]>,
         resolve: impl Fn(&RouteDestination) -> Option<RouteTarget>,
+        resolve_external: impl Fn(&RouteDestination) -> Option<ExternalTarget>,
     ) -> Self {
+        let backends = rule.action.backends().iter().map(|it| &it.to);
+        let all = backends.chain(rule.mirrors.iter().map(|it| &it.to)).enumerate();
         Self {
             name: format!("{id}, {}", rule.name).into(),
             stem: PathPrefixFilter::common(matches.iter().map(|at| rule.matches[*at].path_prefix())),
             matches,
             undefined_subset_at: None,
+            external: all.filter_map(|(at, to)| Some((at, resolve_external(to)?))).collect(),
             targets: rule.action.backends().iter().map(|it| resolve(&it.to)).collect(),
             mirrors: rule.mirrors.iter().map(|it| resolve(&it.to)).collect(),
             rule,
@@ -83,13 +90,44 @@ impl RouteEntry {
     /// Picks a backend by weight, using a random `draw` from 0 to 1.
     #[must_use]
     pub fn pick_backend(&self, draw: f64) -> Option<(&RouteBackend, Option<&RouteTarget>)> {
-        let backends = self.rule.action.backends();
+        let at = self.pick_index(draw)?;
+        Some((&self.rule.action.backends()[at], self.targets[at].as_ref()))
+    }
+
+    /// Like [`Self::pick_backend`], for all kinds of destinations.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pick_destination(&self, draw: f64) -> Option<(&RouteBackend, Option<Destination<'_>>)> {
+        let at = self.pick_index(draw)?;
+        Some((&self.rule.action.backends()[at], self.destination(at)))
+    }
+
+    fn pick_index(&self, draw: f64) -> Option<usize> {
         let mut left = draw * self.rule.action.total_weight();
-        let at = backends.iter().position(|backend| {
+        self.rule.action.backends().iter().position(|backend| {
             left -= f64::from(backend.weight);
             left < 0.0
-        })?;
-        Some((&backends[at], self.targets[at].as_ref()))
+        })
+    }
+
+    /// The destination with this index among the backends and then the mirrors. `None` if it does not exist.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn destination(&self, at: usize) -> Option<Destination<'_>> {
+        let service = self.targets.iter().chain(&self.mirrors).nth(at)?.as_ref();
+        let external = || {
+            self.external
+                .iter()
+                .find(|(own, _)| *own == at)
+                .map(|(_, it)| Destination::External(it))
+        };
+        service.map(Destination::Service).or_else(external)
+    }
+
+    /// Iterates over the backends that exist.
+    #[doc(hidden)]
+    pub fn destinations(&self) -> impl Iterator<Item = Destination<'_>> {
+        (0..self.targets.len()).filter_map(|at| self.destination(at))
     }
 }
 
@@ -150,10 +188,17 @@ impl RouteTable {
             port.is_some_and(|port| port.protocol == target.protocol)
                 && !lacks_subset(view, &target.service, target.subset.as_deref(), client)
         };
+        let is_still_external = |(_, old): &(usize, ExternalTarget)| {
+            self.entries()
+                .iter()
+                .flat_map(|it| &it.external)
+                .any(|(_, new)| new == old)
+        };
         let mut targets = last.entries().iter().flat_map(|entry| entry.targets.iter().flatten());
         self.undefined_subset().is_some()
             && last.undefined_subset().is_none()
             && targets.all(exists)
+            && last.entries().iter().flat_map(|it| &it.external).all(is_still_external)
             && self
                 .restricted
                 .as_ref()
@@ -221,7 +266,7 @@ impl RouteTable {
 }
 
 /// Returns `None` if the destination's service, port or subset does not exist. `port` applies if it names none.
-fn find_target(
+pub(super) fn find_target(
     view: &View,
     to: &RouteDestination,
     port: Option<u16>,
@@ -244,7 +289,7 @@ pub(super) fn has_undefined_subset(view: &View, backend: &RouteBackend, client: 
 /// Whether the service exists but the named subset does not.
 fn lacks_subset(view: &View, service: &ServiceName, name: Option<&str>, client: &ClientAttributes) -> bool {
     let named = view.service(service).zip(name);
-    named.is_some_and(|((_, entry), name)| find_subset(entry, view.region(), service, client, name).is_none())
+    named.is_some_and(|((_, entry), name)| find_subset(entry, view, service, client, name).is_none())
 }
 
 #[cfg(test)]

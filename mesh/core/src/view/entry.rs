@@ -27,7 +27,7 @@ impl ServiceEntry {
         let endpoints = self
             .endpoints
             .iter()
-            .filter(|(_, endpoint)| endpoint.labels.has_all(labels));
+            .filter(|(_, endpoint)| endpoint.is_in_subset(labels));
         let endpoints = endpoints.map(|(id, endpoint)| (id.clone(), Arc::clone(endpoint)));
         Self {
             endpoints: endpoints.collect(),

@@ -1,5 +1,4 @@
-//! The view's indexes of this region's guardrails, ServiceSelectors, PeerAuthentications and FailoverPolicies. Those of
-//! peers are ignored. Deterministic, no I/O.
+//! The view's indexes of this region's objects. Those of peers are ignored. Deterministic, no I/O.
 
 use std::sync::Arc;
 
@@ -41,6 +40,8 @@ impl View {
                     self.by_cluster_ip.insert(*address, Arc::clone(selector));
                 }
             }
+            Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => self.wildcard_rules.insert(parsed),
+            Spec::Outside(_) => self.service_entries.insert(parsed),
             Spec::Failover(_) => self.failover_policies.insert(parsed),
             Spec::PeerMode(_) => _ = self.peer_authentications.insert(id.clone(), Arc::clone(parsed)),
             _ => {}
@@ -59,6 +60,8 @@ impl View {
                     }
                 }
             }
+            Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => self.wildcard_rules.remove(&parsed.object.id),
+            Spec::Outside(_) => self.service_entries.remove(&parsed.object.id),
             Spec::Failover(_) => self.failover_policies.remove(&parsed.object.id),
             Spec::PeerMode(_) => _ = self.peer_authentications.remove(&parsed.object.id),
             _ => {}

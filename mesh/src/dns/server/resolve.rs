@@ -97,7 +97,8 @@ impl DnsServerState {
             DnsNameOwner::UpstreamFirst => DnsAction::ForwardFirst,
             DnsNameOwner::Upstream => DnsAction::Forward,
         };
-        if let (DnsAction::Forward | DnsAction::ForwardFirst, Some(egress)) = (&reply, &self.external_hosts)
+        if let (DnsAction::Forward | DnsAction::ForwardFirst | DnsAction::Send(_, DnsOutcome::NxDomain), Some(egress)) =
+            (&reply, &self.external_hosts)
             && let Some(response) = external::resolve_external_host(&egress.load(&view), request, context)
         {
             reply = response;

@@ -196,7 +196,7 @@ impl<R: ResponseWriter> WriteBody for PublicResponder<'_, R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{http::exchange, inbound::access::DenialResponse, outbound::routing::ingress::CollectedResponse};
+    use crate::{http::exchange, inbound::access::DenialResponse, outbound::dispatch::ingress::CollectedResponse};
 
     async fn send((head, text): (response::Parts, String)) -> (HeaderMap, String) {
         let mut client = CollectedResponse::new(1024);

@@ -1,17 +1,19 @@
 //! The HTTP connection manager: detects the protocol of a downstream connection, resolves the destination of each request, and
-//! hands the request to `routing` or `egress`. CONNECT tunnels that carry HTTP re-enter here.
+//! hands the request to `dispatch` or `egress`. CONNECT tunnels that carry HTTP re-enter here.
 
 use std::{pin::Pin, sync::Arc};
 
 use http::uri::Authority;
-use mesh::runtime::handover::{wait_until_retired, wait_until_unused};
+use mesh::{
+    route::RouteEntry,
+    runtime::handover::{wait_until_retired, wait_until_unused},
+};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
 
 use super::{
     destination::RequestDestination,
     downstream::{OutboundHandler, OutboundRequestJob},
-    tcp_proxy,
 };
 use crate::{
     http::{
@@ -24,6 +26,12 @@ use crate::{
         task_pool::TaskPoolJob,
     },
     outbound::{
+        dispatch::{
+            Dialed, Dispatcher,
+            forward::{self, ResolvedRoute},
+            host::forward_to_host,
+            tcp_proxy,
+        },
         egress::{
             connect,
             connection::{DirectConnection, HttpOrRelayMode},
@@ -34,8 +42,9 @@ use crate::{
         local_reply::{OutboundError, OutboundRequestError},
         routing::{
             context::RequestContext,
-            forward::{self, ResolvedRoute},
-            request_target, tunnel,
+            request_target,
+            route_action::{self, ConnectionBackend},
+            tunnel,
         },
     },
     telemetry::{CountingBody, RequestArrival},
@@ -62,6 +71,7 @@ where
     if let Some(direct) = &client.direct {
         match Box::pin(direct.select_http_or_relay(&client.worker.local, &client.worker.egress, &mut reader)).await {
             Ok(HttpOrRelayMode::Http) => {}
+            Ok(HttpOrRelayMode::Rule(entry)) => return Box::pin(relay_by_rule(&client, &entry, reader, writer)).await,
             Ok(HttpOrRelayMode::Relay(connection)) => {
                 return Box::pin(connection.relay(&client.worker.local.shared, reader, writer)).await;
             }
@@ -94,6 +104,46 @@ where
     {
         debug!(%error, "application connection ended");
     }
+    ResponseOutcome::Complete
+}
+
+/// Relays a connection to a host that is no service, beginning with the bytes that `reader` holds.
+async fn relay_by_rule(
+    client: &OutboundHandler,
+    entry: &RouteEntry,
+    reader: Http1Reader<impl AsyncRead + Unpin + Send>,
+    mut writer: Http1Writer<impl AsyncWrite + Unpin + Send>,
+) -> ResponseOutcome {
+    let (Some(DirectDestination::Host(host, _)), false) = (&client.direct, reader.was_reset()) else {
+        return ResponseOutcome::Aborted;
+    };
+    let (local, dialed) = (
+        &client.worker.local,
+        Dialed {
+            host,
+            http2: &client.http2,
+        },
+    );
+    let dispatcher = Dispatcher {
+        dialed: Some(&dialed),
+        ..client.worker.dispatcher()
+    };
+    writer.start_tunnel();
+    let relayed = async {
+        let backend = route_action::pick_connection_backend(local, entry).await?;
+        if matches!(backend, ConnectionBackend::Service(_)) {
+            local.shared.charge_tenant()?;
+        }
+        tcp_proxy::relay_to_backend(dispatcher, &mut reader.join_with_writer(writer.io_mut()), &backend).await
+    };
+    if relayed
+        .await
+        .inspect_err(|refusal| tcp_proxy::log_refusal(local, refusal))
+        != Ok(true)
+    {
+        return ResponseOutcome::Aborted;
+    }
+    writer.close().await;
     ResponseOutcome::Complete
 }
 
@@ -163,7 +213,16 @@ impl OutboundHandler {
             let inside = self.for_tunnel(authority.as_str().into(), None);
             return Box::pin(terminate_connect_tunnel(inside, body, respond)).await;
         }
-        forward::forward_to_service(&self.worker.local, &resolved, authority, call, body, respond, context).await
+        forward::forward_to_service(
+            self.worker.dispatcher(),
+            &resolved,
+            authority,
+            call,
+            body,
+            respond,
+            context,
+        )
+        .await
     }
 }
 
@@ -187,7 +246,14 @@ impl DirectDestination {
                 if call.is_tunnel() {
                     return serve_external_connect(client, (host, *port), body, respond, context).await;
                 }
-                external::route_external_request(&client.worker.egress, (host, *port), &authority, call)?
+                let (dispatcher, dialed) = (
+                    client.worker.dispatcher(),
+                    Dialed {
+                        host,
+                        http2: &client.http2,
+                    },
+                );
+                return forward_to_host(dispatcher, (&dialed, *port), authority, call, body, respond, context).await;
             }
             Self::Pod(_) if call.is_tunnel() => {
                 context.is_unpacked = true;
@@ -200,7 +266,7 @@ impl DirectDestination {
                 passthrough::PassthroughPeer::Pod(pod)
             }
         };
-        context.rule_has_personal_data = peer.has_personal_data();
+
         let egress = &client.worker.egress;
         passthrough::forward_direct_request(egress, &client.http2, &peer, authority, call, body, respond).await
     }
@@ -217,13 +283,12 @@ async fn serve_external_connect(
 ) -> Result<(), OutboundRequestError> {
     let egress = &client.worker.egress;
     let (target, route) = external::route_external_host(egress, (host, port), None);
-    let route = route?;
-    if route.depends_on_protocol() {
+    if egress.is_replaced(host, port) || route.as_ref().is_ok_and(|it| it.depends_on_protocol()) {
         context.is_unpacked = true;
         let inside = client.for_tunnel(target.into(), Some(DirectDestination::host(host, port)));
         return terminate_connect_tunnel(inside, body, respond).await;
     }
-    let DirectConnection { io, guard: _guard, .. } = connect::connect_external_host(egress, &target, &route).await?;
+    let DirectConnection { io, guard: _guard, .. } = connect::connect_external_host(egress, &target, &route?).await?;
     tunnel::accept_and_relay(&egress.shared, io, body, respond).await
 }
 

@@ -1,13 +1,16 @@
 //! Resolves where an accepted connection goes, whether it came to the HTTP listener, to an `[[upstream]]` listener or
 //! through firewall capture. Routing rules are applied afterward, by the same code for all three.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use http::{Version, uri::Authority};
 use mesh::{
     consul::{ConsulName, ServiceInstance},
     dns::{EndpointName, QueryContext},
-    model::{PodAddresses, View, is_virtual_pod},
+    model::{PodAddresses, Protocol, View, is_virtual_pod},
     runtime::clock,
 };
 
@@ -55,12 +58,13 @@ pub(crate) async fn resolve_upstream(
     }
 }
 
-/// A name like `example.com` looks like a service name. Treat it as an external host if a ServiceEntry declares it.
+/// A name like `example.com` looks like a service name. It is a host if a ServiceEntry or routes declare it.
 fn resolve_service_entry(egress: &EgressState, host: &str, port: u16) -> Option<ConnectionDestination> {
     let shared = &egress.shared;
     let view = shared.views.load();
     let is_outside = egress.rules(&view).has_service_entry(host, port) && shared.may_be_external(host, &view);
-    is_outside.then(|| ConnectionDestination::Direct(DirectDestination::host(host, port)))
+    (is_outside || egress.is_replaced(host, port))
+        .then(|| ConnectionDestination::Direct(DirectDestination::host(host, port)))
 }
 
 /// The destination of a captured connection that the application opened to `to`.
@@ -76,6 +80,15 @@ pub(crate) async fn resolve_captured_destination(
         return found.map(|slot| ConnectionDestination::Service(authority, slot));
     }
     let view = shared.views.load();
+    let direct = |host: &str| ConnectionDestination::Direct(DirectDestination::host(host, to.port()));
+    let vacant = view
+        .selector_by_cluster_ip(to.ip())
+        .filter(|it| !it.has_backends() && it.cluster.as_ref() == Some(&shared.routes.builder.cluster));
+    if let Some(name) = vacant.map(|it| format!("{}.svc", it.service))
+        && egress.is_replaced(&name, to.port())
+    {
+        return Ok(direct(&name));
+    }
     let known = egress.pods.find(&view, to);
     if let Some(dialer) = &egress.pod_dialer
         && matches!(found, Err(OutboundError::UnknownService(_)))
@@ -88,7 +101,6 @@ pub(crate) async fn resolve_captured_destination(
     if let Some(pod) = known {
         return Ok(ConnectionDestination::Direct(DirectDestination::Pod(pod)));
     }
-    let direct = |host: &str| ConnectionDestination::Direct(DirectDestination::host(host, to.port()));
     if !is_virtual_pod(to.ip()) {
         return Ok(direct(&to.ip().to_string()));
     }
@@ -96,7 +108,7 @@ pub(crate) async fn resolve_captured_destination(
     let rules = egress.rules(&view);
     let host = rules
         .host_at(to.ip())
-        .filter(|host| shared.may_be_external(host, &view));
+        .filter(|host| host.ends_with(".svc") || shared.may_be_external(host, &view));
     if let Some(host) = host {
         return Ok(direct(host));
     }
@@ -177,6 +189,17 @@ fn resolve_external_host(
     is_meant.then(|| DirectDestination::host(authority.host(), authority.port_u16().unwrap_or(PORT_DEFAULT)))
 }
 
+/// Returns a host whose rules leave nothing to forward to the host itself, so that any client of the proxy may call it.
+fn resolve_routed_name(egress: &EgressState, call: &ProxyRequest, name: &str) -> Option<DirectDestination> {
+    let authority = name.parse::<Authority>().ok()?;
+    let (host, port) = (authority.host(), authority.port_u16().unwrap_or(PORT_DEFAULT));
+    let is_routed = match call.is_tunnel() {
+        true => egress.is_replaced(host, port) && !egress.shared.may_be_external(host, &egress.shared.views.load()),
+        false => egress.route_table(host, port, Protocol::Http).replaces_host(),
+    };
+    is_routed.then(|| DirectDestination::host(host, port))
+}
+
 pub(crate) enum RequestDestination {
     Service(Arc<SharedRouteHandle>),
     Direct(DirectDestination),
@@ -192,7 +215,12 @@ impl OutboundHandler {
         if let Some(direct) = &self.direct {
             let service = match direct {
                 DirectDestination::Pod(pod) => pod.service_authority(&local.shared, authority.host()),
-                DirectDestination::Host(..) => None,
+                // A name may get workloads while a client is connected to it.
+                DirectDestination::Host(host, _) => self
+                    .upstream
+                    .as_deref()
+                    .filter(|name| host.parse::<IpAddr>().is_err() && local.shared.routes.resolve_target(name).is_ok())
+                    .map(str::to_owned),
             };
             return match service {
                 Some(service) => local.find_route(&service).await.map(RequestDestination::Service),
@@ -214,7 +242,8 @@ impl OutboundHandler {
                 {
                     return Ok(RequestDestination::Direct(endpoint));
                 }
-                let host = resolve_external_host(self, call, authority);
+                let host = resolve_external_host(self, call, authority)
+                    .or_else(|| resolve_routed_name(&self.worker.egress, call, name));
                 host.map(RequestDestination::Direct).ok_or(refusal)
             }
             found => found.map(RequestDestination::Service),

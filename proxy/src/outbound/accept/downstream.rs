@@ -11,6 +11,7 @@ use crate::{
         task_pool::TaskPool,
     },
     outbound::{
+        dispatch::Dispatcher,
         egress::{connect::EgressState, direct::DirectDestination, passthrough::ClientHttp2Connections},
         routing::state::OutboundWorker,
     },
@@ -22,6 +23,16 @@ pub(crate) struct OutboundListenerWorker {
     pub(crate) egress: Arc<EgressState>,
     /// The task pool that runs HTTP/2 requests.
     pub(crate) task_pool: Arc<TaskPool<OutboundRequestJob>>,
+}
+
+impl OutboundListenerWorker {
+    pub(crate) fn dispatcher(&self) -> Dispatcher<'_> {
+        Dispatcher {
+            local: &self.local,
+            egress: &self.egress,
+            dialed: None,
+        }
+    }
 }
 
 /// The request handler of one connection from the application.

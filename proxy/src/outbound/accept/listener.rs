@@ -14,14 +14,16 @@ use super::{
     connection_manager::serve_client,
     destination::{self, ConnectionDestination},
     downstream::{OutboundHandler, OutboundListenerWorker},
-    tcp_proxy,
 };
 use crate::{
     http::{
         call::ResponseOutcome,
         http1::{Http1Reader, Http1Writer},
     },
-    outbound::egress::{connection::DirectConnection, passthrough::ClientHttp2Connections},
+    outbound::{
+        dispatch::tcp_proxy,
+        egress::{connection::DirectConnection, passthrough::ClientHttp2Connections},
+    },
 };
 
 /// Accepts connections until shutdown. `upstream` is the fixed destination of an upstream's listener.
@@ -94,7 +96,7 @@ pub(crate) async fn serve_outbound_connection(
         }
         Ok(ConnectionDestination::Service(_, slot)) => {
             slot.record_request();
-            return tcp_proxy::serve_tcp(&worker.local, stream, slot.load()).await;
+            return tcp_proxy::serve_tcp(worker.dispatcher(), stream, slot.load()).await;
         }
     };
     let ends = (stream.peer_addr(), stream.local_addr());

@@ -41,9 +41,9 @@ pub(crate) fn should_pass_through(
             let route = slot.load();
             let requires_mutual_tls = || {
                 let (source, port) = (params.source(), (&route.target.service, route.target.port, None));
-                route::requires_istio_mutual(&route.built_from.1, Some(&source.locality.region), port, &source.client)
+                route::requires_istio_mutual(&route.built_from.1, &*shared.views.load(), port, &source.client)
             };
-            route.has_no_endpoint() && !route.table.has_rules() && !requires_mutual_tls()
+            route.has_no_endpoint() && !route.table.has_rules() && route.fallbacks.is_empty() && !requires_mutual_tls()
         }
         Ok(_) | Err(OutboundError::EndpointsUnknown(_)) => {
             route::may_dial_cluster_ip(&shared.views.load(), &params.source(), &params.namespace, to)

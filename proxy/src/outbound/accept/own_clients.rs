@@ -13,7 +13,6 @@ use mesh::{
     runtime::ExitPolicy,
 };
 
-use super::tcp_proxy;
 use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
@@ -24,6 +23,7 @@ use crate::{
         relay::RelayPipe,
     },
     outbound::{
+        dispatch::tcp_proxy,
         local_reply::OutboundError,
         routing::{own_request::send_without_rules, request_target, sanitize, state::OutboundWorker},
     },

@@ -6,7 +6,7 @@ use mesh::{
     model::{Protocol, View},
     net::dial::{connect_any_address, dial_tcp},
     ops::format_error_chain,
-    route::{EgressAddressFilter, EgressRoutes, EgressRoutesCache, ExternalRoute},
+    route::{EgressAddressFilter, EgressRoutes, EgressRoutesCache, ExternalRoute, ExternalTarget, RouteTable},
     rules::ClientTlsSettings,
     runtime::clock,
 };
@@ -22,6 +22,7 @@ use super::{
     gateway::client::connect_through_gateway,
     loop_detection::PassthroughConnections,
     open_connections::OpenExternalConnections,
+    passthrough::ClientHttp2Connections,
     pod_address::PodAddressDialer,
     pods::PodDirectory,
 };
@@ -58,6 +59,8 @@ pub(crate) struct EgressState {
     pub(crate) pod_dialer: Option<PodAddressDialer>,
     /// The retry budget of each `host:port` that has a retry policy.
     budgets: Mutex<HashMap<Box<str>, Arc<RetryBudget>>>,
+    /// The connections to the hosts that rules lead to. Cleared when configuration objects change.
+    http2: Mutex<HashMap<ExternalTarget, Arc<ClientHttp2Connections>>>,
     failures: ConnectFailures,
     open: OpenExternalConnections,
     /// Finds the routes to egress gateways.
@@ -77,6 +80,7 @@ impl EgressState {
             pods,
             pod_dialer,
             budgets: Mutex::default(),
+            http2: Mutex::default(),
             failures: ConnectFailures::default(),
             open: OpenExternalConnections::default(),
             configs: Mutex::default(),
@@ -88,6 +92,7 @@ impl EgressState {
         // This also compiles the egress rules, so that requests rarely have to wait for that.
         self.close_denied_connections(view);
         self.configs.lock().clear();
+        self.http2.lock().clear();
     }
 
     /// Closes the open connections that a guardrail denies.
@@ -97,6 +102,26 @@ impl EgressState {
 
     pub(crate) fn rules(&self, view: &Arc<View>) -> Arc<EgressRoutes> {
         self.rules.load(view)
+    }
+
+    /// The rules for a port of a host that is no service.
+    pub(crate) fn route_table(&self, host: &str, port: u16, protocol: Protocol) -> Arc<RouteTable> {
+        self.rules.load_table(&self.shared.views.load(), host, port, protocol)
+    }
+
+    /// Whether rules take all requests or all connections of a port, so that the host need not exist.
+    pub(crate) fn is_replaced(&self, host: &str, port: u16) -> bool {
+        [Protocol::Http, Protocol::Tcp]
+            .into_iter()
+            .any(|it| self.route_table(host, port, it).replaces_host())
+    }
+
+    /// Under a wildcard, clients choose the requested host, so its connections are not kept.
+    pub(crate) fn http2_connections(&self, to: &ExternalTarget) -> Arc<ClientHttp2Connections> {
+        match to.requested_port {
+            Some(_) => Arc::default(),
+            None => Arc::clone(self.http2.lock().entry(to.clone()).or_default()),
+        }
     }
 
     pub(crate) fn retry_budget(&self, target: &str) -> Arc<RetryBudget> {

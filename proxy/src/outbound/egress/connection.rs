@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mesh::route::RouteEntry;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tracing::debug;
 
@@ -20,6 +21,8 @@ pub(crate) enum HttpOrRelayMode {
     Http,
     /// Relay opaque bytes over this connection.
     Relay(DirectConnection),
+    /// Relay opaque bytes to a backend of this rule.
+    Rule(Box<RouteEntry>),
 }
 
 /// A byte stream of any kind, with room for the first bytes of a server that speaks first.

@@ -1,10 +1,14 @@
 //! Traffic to hosts outside the mesh. Requests, tunnels and whole connections are all routed by `route_external_host`,
 //! whether they came through `http_proxy`, an upstream's listener or capture.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::uri::Authority;
-use mesh::{route::ExternalRoute, runtime::clock};
+use mesh::{
+    model::Protocol,
+    route::{ExternalRoute, RouteDecision, RouteTable},
+    runtime::clock,
+};
 use tokio::{io::AsyncRead, time::timeout};
 
 use super::{
@@ -34,14 +38,32 @@ pub(crate) fn route_external_host(
     (host, port): DialedHost<'_>,
     claimed: Option<&str>,
 ) -> (String, Result<ExternalRoute, OutboundError>) {
-    let view = egress.shared.views.load();
-    let is_outside = |name: &&str| egress.shared.may_be_external(name, &view);
-    let claimed = claimed.filter(|_| host.parse::<IpAddr>().is_ok()).filter(is_outside);
+    let (view, claimed) = (egress.shared.views.load(), accept_claim(egress, host, claimed));
     let target = format_authority(claimed.unwrap_or(host).trim_matches(['[', ']']), port);
+    if !egress.shared.may_be_external(host, &view) {
+        let refusal = OutboundError::UnknownService(format!("{target} has no workloads, and no rule for this traffic"));
+        return (target, Err(refusal));
+    }
     let rules = egress.rules(&view);
     let route = rules.route(host, claimed, port, clock::wall());
     let route = route.map_err(|by| OutboundError::egress_denied(&target, by));
     (target, route)
+}
+
+/// Returns the SNI or Host header if it says which external host a dialed address stands for.
+fn accept_claim<'a>(egress: &EgressState, dialed: &str, claimed: Option<&'a str>) -> Option<&'a str> {
+    let view = egress.shared.views.load();
+    let is_outside = |name: &&str| egress.shared.may_be_external(name, &view) || egress.rules(&view).has_tls_rule(name);
+    claimed.filter(|_| dialed.parse::<IpAddr>().is_ok()).filter(is_outside)
+}
+
+pub(crate) fn find_host_table(
+    egress: &EgressState,
+    (host, port): DialedHost<'_>,
+    claimed: Option<&str>,
+    protocol: Protocol,
+) -> Arc<RouteTable> {
+    egress.route_table(accept_claim(egress, host, claimed).unwrap_or(host), port, protocol)
 }
 
 /// Routes one HTTP request to a host outside the mesh, and returns the peer to forward it to.
@@ -57,6 +79,7 @@ pub(crate) fn route_external_request(
     let attributes = request_target::request_attributes(&call.head, authority.host());
     Ok(PassthroughPeer::External {
         rule: rules.match_rule(&route, &attributes).cloned(),
+        backend: None,
         target,
         route,
     })
@@ -68,12 +91,23 @@ pub(crate) async fn select_external_proxy_mode(
     (host, port): DialedHost<'_>,
     reader: &mut Http1Reader<impl AsyncRead + Unpin + Send>,
 ) -> Result<HttpOrRelayMode, OutboundError> {
+    let [http, tcp] = [Protocol::Http, Protocol::Tcp].map(|it| egress.route_table(host, port, it));
+    if !http.has_rules()
+        && !tcp.needs_sni()
+        && let RouteDecision::Rule(entry, _) = tcp.decide_connection(None)
+    {
+        return Ok(HttpOrRelayMode::Rule(Box::new(entry.clone())));
+    }
     let (target, unnamed) = route_external_host(egress, (host, port), None);
+    if matches!(unnamed, Err(OutboundError::UnknownService(_))) && !tcp.has_rules() {
+        return Ok(HttpOrRelayMode::Http);
+    }
+    let has_routes = http.has_rules() || tcp.has_rules();
     let name_matters =
         host.parse::<IpAddr>().is_ok() && egress.rules(&egress.shared.views.load()).depends_on_server_name(port);
     let mut early = None;
     match &unnamed {
-        Ok(route) if !name_matters && !route.depends_on_protocol() => {
+        Ok(route) if !name_matters && !has_routes && !route.depends_on_protocol() => {
             let connection = connect::connect_external_host(egress, &target, route).await?;
             return Ok(HttpOrRelayMode::Relay(connection));
         }
@@ -89,10 +123,15 @@ pub(crate) async fn select_external_proxy_mode(
     let (target, named) = route_external_host(egress, (host, port), sniffed.host());
     // Parse requests only where a rule needs them: relaying bytes preserves the client's single connection to the
     // server.
-    let has_rules = unnamed.is_err() || !named.as_ref().is_ok_and(|route| !route.depends_on_protocol());
+    let has_rules = has_routes || unnamed.is_err() || !named.as_ref().is_ok_and(|route| !route.depends_on_protocol());
     // HTTP/2 clients may wait for the server's settings before they name a host.
     if sniffed == DetectedProtocol::Http2 || matches!(sniffed, DetectedProtocol::Http1(_)) && has_rules {
         return Ok(HttpOrRelayMode::Http);
+    }
+    if let RouteDecision::Rule(entry, _) =
+        find_host_table(egress, (host, port), sniffed.host(), Protocol::Tcp).decide_connection(sniffed.host())
+    {
+        return Ok(HttpOrRelayMode::Rule(Box::new(entry.clone())));
     }
     let mut route = named?;
     if matches!(sniffed, DetectedProtocol::Tls(_)) {

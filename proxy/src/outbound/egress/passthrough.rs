@@ -38,7 +38,7 @@ use crate::{
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
         policy::retry_limiter::RetryLimiter,
-        routing::request_target,
+        routing::{request_target, route_action::SelectedBackend},
         upstream::{outcome::AttemptError, replay::ReplayBody, timeout::RequestDeadline},
     },
 };
@@ -54,6 +54,8 @@ pub(crate) enum PassthroughPeer<'a> {
         route: ExternalRoute,
         /// The VirtualService rule that sets the request's timeout and retries.
         rule: Option<Arc<RouteRule>>,
+        /// Changes the response's headers.
+        backend: Option<&'a SelectedBackend<'a>>,
     },
     Pod(&'a PodPort),
 }
@@ -392,6 +394,12 @@ impl<B: ReadBody> DirectRequest<'_, B> {
         let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
         if !switches && self.should_retry(Some(endpoint), Ok(&head)) {
             return Ok(AttemptEnd::Retry);
+        }
+        if let PassthroughPeer::External {
+            backend: Some(backend), ..
+        } = peer
+        {
+            backend.apply_response_headers(&mut head, &call.head, None);
         }
         let body = &mut self.body;
         if !switches {

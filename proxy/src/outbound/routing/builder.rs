@@ -120,21 +120,29 @@ impl RouteBuilder {
         let cluster_ip = self.build_cluster_ip_entry(view, &target)?;
         let source = self.source();
         let client = &source.client;
-        let newest = RouteTable::compile(view, entry, &target, client);
+        let newest = RouteTable::compile(view, entry, &target, &client.placed_in(&self.locality, &self.cluster));
         let last = cache.slots.get(&target).map(|slot| slot.load());
         let kept = last
             .as_ref()
             .filter(|last| newest.should_keep_previous(&last.table, view, client));
-        let policy = route::find_effective_policy(entry, view.region(), &target, client);
+        let policy = route::find_effective_policy(entry, view, &target, client);
         let traffic_policy = cache.policy_state(&target, policy);
         let built_from = (Arc::clone(service), Arc::clone(entry));
         let tables = kept.iter().map(|kept| &kept.table).chain([&newest]);
         let others = tables.flat_map(RouteTable::referenced_services);
-        let others = others.filter(|name| **name != target.service);
+        let fallbacks = route::list_fallbacks(view, &target, client);
+        let named = route::FailoverPolicies::for_service(view, &target.service)
+            .fallback()
+            .iter()
+            .filter_map(|to| to.host.service());
+        let others = others
+            .chain(named)
+            .chain(fallbacks.iter().map(|it| &it.service))
+            .filter(|name| **name != target.service);
         let backends = others.map(|name| (name.clone(), view.service(name).map(|(_, entry)| Arc::clone(entry))));
         let backends = backends.collect();
         let subset = target.subset.as_ref().map(|name| {
-            let subset = route::find_subset(entry, view.region(), &target.service, client, name);
+            let subset = route::find_subset(entry, view, &target.service, client, name);
             subset.map(|subset| entry.subset(&subset.labels)).ok_or_else(unknown)
         });
         let subset = subset.transpose()?;
@@ -236,6 +244,8 @@ impl RouteBuilder {
             built_from,
             backends,
             level: plan.level,
+            is_down: plan.is_down(),
+            fallbacks,
             exclusion_reason: super::route::describe_exclusions(&plan),
             balancer,
             lifetimes,

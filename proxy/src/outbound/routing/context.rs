@@ -60,6 +60,12 @@ impl RequestContext {
         self.rule_has_personal_data = entry.rule.has_personal_data;
     }
 
+    /// Counts the request for external hosts instead of the service that was called.
+    pub(crate) fn leave_mesh(&mut self) {
+        self.rule_has_personal_data |= self.route.take().is_some_and(|route| route.has_personal_data);
+        self.is_outside = true;
+    }
+
     /// Collects the values of the variables in header changes. Reads the clock.
     pub(crate) fn exchange_info(&self) -> ExchangeInfo {
         let mut info = ExchangeInfo {

@@ -40,6 +40,9 @@ pub(crate) struct OutboundRoute {
     /// The service's endpoints could not be loaded, so the route leads to its cluster IP.
     pub(crate) uses_cluster_ip: bool,
     pub(crate) level: PlanAvailability,
+    /// All endpoints are ejected, unhealthy or gone.
+    pub(crate) is_down: bool,
+    pub(crate) fallbacks: Vec<RouteTarget>,
     /// The reason to give clients if no endpoint is usable and a FailoverPolicy or a drill excludes some.
     pub(crate) exclusion_reason: Option<String>,
     pub(crate) balancer: LoadBalancer,

@@ -10,7 +10,7 @@ use http::{
     uri::{Authority, PathAndQuery},
 };
 use mesh::{
-    route::{RouteEntry, RouteTarget},
+    route::{Destination, ExternalTarget, RouteEntry, RouteTarget},
     rules::{
         CorsPolicy, ExchangeInfo, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch, RouteRule,
         StringMatcher,
@@ -50,7 +50,8 @@ impl MatchedRule<'_> {
 pub(crate) struct SelectedBackend<'a> {
     pub(crate) entry: &'a RouteEntry,
     backend: &'a RouteBackend,
-    /// The backend's route; `None` if it is the requested service itself.
+    pub(crate) external: Option<&'a ExternalTarget>,
+    /// The backend's route, if it is another service or subset than the requested one.
     pub(crate) other_route: Option<(Arc<SharedRouteHandle>, Arc<OutboundRoute>)>,
     /// The request's `Origin`, if the CORS policy allows it.
     origin: Option<HeaderValue>,
@@ -113,13 +114,21 @@ pub(crate) async fn apply_rule<'a>(
     }
     let rule = &*matched.entry.rule;
     // The backend is picked first, because its header changes also apply to the proxy's own errors.
-    let picked = matched.entry.pick_backend(fastrand::f64());
+    let picked = matched.entry.pick_destination(fastrand::f64());
+    let external = match picked {
+        Some((_, Some(Destination::External(to)))) => Some(to),
+        _ => None,
+    };
     let on_failure = |origin: Option<&HeaderValue>| {
         let backend = picked.map(|(backend, _)| backend);
         Some(build_reply_changes(matched.entry, backend, origin))
     };
     // As in Istio, faults come before CORS: they apply to preflight requests, and their errors have no CORS headers.
-    if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
+    if let Some(fault) = rule
+        .fault
+        .as_ref()
+        .filter(|fault| !fault.is_behind_retries || external.is_some())
+    {
         let (name, is_delayed) = (&matched.entry.name, &mut context.attempts.is_delayed);
         let injected = Box::pin(fault::inject_request_fault(fault, name, is_delayed, respond)).await;
         injected.inspect_err(|_| context.reply_changes = on_failure(None))?;
@@ -160,7 +169,9 @@ pub(crate) async fn apply_rule<'a>(
     let resolved = require_target(matched.entry, picked);
     let (backend, target) = resolved.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
     let mut other_route = None;
-    if Some(target) != original {
+    if let Destination::Service(target) = target
+        && Some(target) != original
+    {
         let slot = local.find_request_route(target, &call.head).await;
         let slot = slot.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
         slot.record_request();
@@ -184,28 +195,39 @@ pub(crate) async fn apply_rule<'a>(
     Ok(Some(SelectedBackend {
         entry: matched.entry,
         backend,
+        external,
         other_route,
         origin,
         exchange,
     }))
 }
 
-/// Picks a backend for a connection that matched a rule, and returns its route.
-pub(crate) async fn pick_backend_route(
+/// Where a connection goes.
+pub(crate) enum ConnectionBackend<'a> {
+    Service(Arc<OutboundRoute>),
+    External(&'a RouteEntry, &'a ExternalTarget),
+}
+
+/// Picks a backend for a connection that matched a rule.
+pub(crate) async fn pick_connection_backend<'a>(
     local: &OutboundWorker,
-    entry: &RouteEntry,
-) -> Result<Arc<OutboundRoute>, OutboundError> {
-    let (_, target) = require_target(entry, entry.pick_backend(fastrand::f64()))?;
-    let slot = local.find_backend_route(target).await?;
-    slot.record_request();
-    Ok(slot.load())
+    entry: &'a RouteEntry,
+) -> Result<ConnectionBackend<'a>, OutboundError> {
+    match require_target(entry, entry.pick_destination(fastrand::f64()))?.1 {
+        Destination::External(to) => Ok(ConnectionBackend::External(entry, to)),
+        Destination::Service(target) => {
+            let slot = local.find_backend_route(target).await?;
+            slot.record_request();
+            Ok(ConnectionBackend::Service(slot.load()))
+        }
+    }
 }
 
 /// Fails if no backend was picked, or if its destination does not exist.
 fn require_target<'a>(
     entry: &RouteEntry,
-    picked: Option<(&'a RouteBackend, Option<&'a RouteTarget>)>,
-) -> Result<(&'a RouteBackend, &'a RouteTarget), OutboundError> {
+    picked: Option<(&'a RouteBackend, Option<Destination<'a>>)>,
+) -> Result<(&'a RouteBackend, Destination<'a>), OutboundError> {
     let nowhere = || OutboundError::no_backend(&entry.name, "nowhere", StatusCode::SERVICE_UNAVAILABLE);
     let (backend, target) = picked.ok_or_else(nowhere)?;
     let Some(target) = target else {

@@ -2,7 +2,7 @@
 //! URI and no proxy-only headers. Deterministic, no I/O.
 
 use http::{
-    HeaderName, Version,
+    HeaderMap, HeaderName, Version,
     header::HOST,
     request,
     uri::{Authority, Scheme},
@@ -13,7 +13,7 @@ use super::request_target::make_uri_absolute;
 use crate::{
     http::{
         call::ProxyRequest,
-        headers::{self, CLIENT_CERT, GUEST, REASON, RETRY, SPILLOVER, UPGRADE_AFTER_BODY},
+        headers::{self, CLIENT_CERT, GUEST, REASON, REQUEST_ID, RETRY, SPILLOVER, UPGRADE_AFTER_BODY},
     },
     outbound::local_reply::OutboundError,
 };
@@ -38,6 +38,13 @@ pub(crate) fn prepare_request(
         return Err(OutboundError::WrongProtocol(format!("{service}:{port} {advice}")));
     }
     rewrite_for_forwarding(&mut call.head, authority)
+}
+
+/// An ID that the application set is kept.
+pub(crate) fn ensure_request_id(fields: &mut HeaderMap) {
+    if headers::find_header(fields, &REQUEST_ID).is_none() {
+        fields.insert(REQUEST_ID, headers::format_request_id(fastrand::u128(..)));
+    }
 }
 
 /// Rewrites the head of a request, whatever its target.

@@ -16,8 +16,8 @@ pub(crate) use self::{
 };
 use super::{
     context::RequestContext,
+    fallback::replace_if_down,
     route::OutboundRoute,
-    route_action::{self, MatchedRule},
     state::{OutboundState, OutboundWorker},
 };
 use crate::{
@@ -34,18 +34,13 @@ use crate::{
 /// send while the application's answer is on its way, then relays until the tunnel closes.
 pub(crate) async fn serve_service_connect(
     local: &OutboundWorker,
-    route: &Arc<OutboundRoute>,
-    matched: Option<MatchedRule<'_>>,
+    route: Arc<OutboundRoute>,
     mut client: impl ReadBody,
     respond: &mut impl ResponseWriter,
     context: &mut RequestContext,
 ) -> Result<(), OutboundRequestError> {
-    let mut route = Arc::clone(route);
-    if let Some(MatchedRule { entry, .. }) = matched {
-        context.set_rule(entry);
-        route = route_action::pick_backend_route(local, entry).await?;
-        context.route = Some(Arc::clone(&route));
-    }
+    let route = replace_if_down(local, route).await;
+    context.route = Some(Arc::clone(&route));
     let mut connector = TunnelConnector::new(&local.shared, &route, &mut context.attempts)?;
     let tunnel = connector.dial_next().await?;
     send_connect_response(respond)?;

@@ -90,7 +90,7 @@ impl EjectionCounts {
     /// Returns the reports as the input for planning the route from `source` to `target`.
     pub(super) fn for_route(&self, view: &View, source: &RouteSource, target: &RouteTarget) -> ReportedHealth<'_> {
         let tiers = view.service(&target.service).map(|(_, entry)| {
-            let find = |name| route::find_subset(entry, view.region(), &target.service, &source.client, name);
+            let find = |name| route::find_subset(entry, view, &target.service, &source.client, name);
             let subset = target.subset.as_deref().and_then(find);
             let subset = subset.map(|subset| entry.subset(&subset.labels));
             route::group_ready_endpoints(subset.as_ref().unwrap_or(entry), &source.locality)

@@ -80,7 +80,7 @@ pub(super) fn count_ready_gateways(context: &NodeContext, state: &CatalogState) 
     own.filter(|gateway| gateway.state == EndpointState::Ready).count()
 }
 
-/// Services whose local routing rules override those of the region that first defined them.
+/// Services whose local routing rules differ from those of a peer that runs them.
 pub(super) fn list_overridden_services(context: &NodeContext) -> Vec<String> {
     let view = context.views.load();
     let services = view.services();

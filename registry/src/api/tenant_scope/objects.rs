@@ -153,9 +153,11 @@ impl TenantScope {
             }
             Spec::ListenerSet(set) => self.check_reference("Gateway", &set.gateway, &set.gateway.namespace),
             Spec::Record(RecordSpec::Export(service, _)) => check_service(service),
-            Spec::Rollout(_) | Spec::Objective(_) | Spec::Failover(_) => {
-                spec.services().into_iter().try_for_each(check_service)
+            Spec::Failover(policy) => {
+                let fallbacks = policy.fallback.iter().filter_map(|to| to.host.service());
+                policy.service.iter().chain(fallbacks).try_for_each(check_service)
             }
+            Spec::Rollout(_) | Spec::Objective(_) => spec.services().into_iter().try_for_each(check_service),
             Spec::BackendTls(policy) => policy.targets.iter().try_for_each(|(it, _)| check_service(it)),
             Spec::Domains(_) => Err(SHARED_DOMAIN.to_owned()),
             Spec::Filter(filter) if !filter.domains().is_empty() => Err(SHARED_DOMAIN.to_owned()),

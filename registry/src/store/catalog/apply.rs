@@ -127,7 +127,11 @@ fn has_resource_changed(before: &CatalogState, after: &CatalogState, key: &Resou
     if matches!(key, ResourceKey::Service(name) if before.is_direct_only(name) != after.is_direct_only(name)) {
         return true;
     }
-    before.resource(key) != after.resource(key) || before.exported_resource(key) != after.exported_resource(key)
+    // Each peer gets the part of a route object that is exported to it.
+    let differs_for = |peer| before.resource_for_peer(peer, key) != after.resource_for_peer(peer, key);
+    before.resource(key) != after.resource(key)
+        || before.exported_resource(key) != after.exported_resource(key)
+        || matches!(key, ResourceKey::Object(_)) && after.peers.keys().any(differs_for)
 }
 
 impl BatchTransaction<'_> {

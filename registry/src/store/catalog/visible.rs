@@ -8,10 +8,11 @@ use std::sync::Arc;
 use mesh::{
     identity::TrustBundle,
     model::{
-        CatalogResource, ClusterId, Endpoint, ExportAudience, Gateway, RegionStatus, ResourceKey, Service, ServiceName,
-        Tenant, Timestamp, TrafficOverride,
+        CatalogResource, ClusterId, Endpoint, ExportAudience, Gateway, ObjectId, RegionId, RegionStatus, ResourceKey,
+        Service, ServiceName, Tenant, Timestamp, TrafficOverride,
     },
-    rules::drill_effect,
+    route::redact_routes,
+    rules::{ParsedObject, drill_effect},
 };
 
 use super::{CatalogState, parse_drill_effect};
@@ -51,6 +52,7 @@ impl CatalogState {
         }
         let resource = match key {
             ResourceKey::Service(name) => CatalogResource::Service(self.exported_service(name)?),
+            ResourceKey::Object(id) => self.exported_object(id, &audience)?,
             _ => self.resource(key)?,
         };
         Some((resource, audience))
@@ -82,7 +84,7 @@ impl CatalogState {
             ResourceKey::Tenant(id) => everybody_if_own(&self.tenants.get(id)?.region),
             ResourceKey::Region(region) => everybody_if_own(region),
             ResourceKey::Object(id) => {
-                // A peer must see every referenced service, so that objects never leak the name of an unexported one.
+                // A peer must see every service that it learns the name of. Routes leave the others out.
                 let history = self.objects.get(id).filter(|_| self.is_own_region(id.region()))?;
                 let audiences = history.about.iter().map(|service| self.export_audience(service));
                 if id.kind() == drill_effect::KIND {
@@ -90,8 +92,49 @@ impl CatalogState {
                     let is_shared = !parse_drill_effect(history.object(id)?)?.is_local();
                     return is_shared.then(|| audiences.fold(ExportAudience::Everybody, ExportAudience::intersection));
                 }
-                audiences.reduce(ExportAudience::intersection)
+                match (history.about.len() > 1).then(|| self.parse_redactable(id)).flatten() {
+                    Some(parsed) => parsed
+                        .rule
+                        .services()
+                        .into_iter()
+                        .map(|it| self.export_audience(it))
+                        .reduce(ExportAudience::intersection),
+                    None => audiences.reduce(ExportAudience::intersection),
+                }
             }
+        }
+    }
+
+    /// Parses an object if it has routes, of which a peer can get a part.
+    fn parse_redactable(&self, id: &ObjectId) -> Option<ParsedObject> {
+        let history = self
+            .objects
+            .get(id)
+            .filter(|_| id.kind() == "VirtualService" || id.kind().ends_with("Route"))?;
+        Some(ParsedObject::parse(history.object(id)?))
+            .filter(|it| it.rule.routes().is_some_and(|routes| !routes.is_indirect()))
+    }
+
+    /// An object as the peers in `to` may see it, if they are in its audience.
+    fn exported_object(&self, id: &ObjectId, to: &ExportAudience) -> Option<CatalogResource> {
+        let is_exported = |name: &ServiceName| self.export_audience(name).intersection(to.clone()) == *to;
+        let object = match self.parse_redactable(id) {
+            Some(parsed) => redact_routes(&parsed.object, parsed.rule.routes()?, is_exported),
+            None => self.objects.get(id)?.object(id),
+        };
+        object.map(CatalogResource::Object)
+    }
+
+    /// The resource under `key` as one peer sees it.
+    pub(crate) fn resource_for_peer(&self, peer: &RegionId, key: &ResourceKey) -> Option<CatalogResource> {
+        match key {
+            ResourceKey::Object(id) if self.audience(key).includes(peer) => {
+                self.exported_object(id, &ExportAudience::Regions([peer.clone()].into()))
+            }
+            _ => self
+                .exported_resource(key)
+                .filter(|(_, to)| to.includes(peer))
+                .map(|(resource, _)| resource),
         }
     }
 

@@ -70,10 +70,7 @@ impl WatchScope {
             Self::Everything | Self::Services(_) | Self::Names(_) if !self.may_include_key(key) => None,
             Self::Everything | Self::Services(_) | Self::Names(_) => state.resource(key),
             Self::ExportedByCluster(cluster) => state.resource_for_gateway(cluster, key),
-            Self::ExportedTo(peer) => {
-                let (resource, audience) = state.exported_resource(key)?;
-                audience.includes(peer).then_some(resource)
-            }
+            Self::ExportedTo(peer) => state.resource_for_peer(peer, key),
         }
     }
 

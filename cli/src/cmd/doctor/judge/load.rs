@@ -149,7 +149,7 @@ pub(super) fn check_catalog(case: &DiagnosisContext<'_>, findings: &mut DoctorCh
     }
     if !facts.overruled.is_empty() {
         let services = abbreviate_names(&facts.overruled.iter().collect());
-        let text = format!("local callers use different rules than the region that defined the service: {services}");
+        let text = format!("local callers use different rules than another region that runs the service: {services}");
         let next = "`isthmus get` shows the objects of both regions; keep an intended difference, such as a canary, and copy the rest from there";
         findings.add_warning("rules-differ", &text, next);
     }

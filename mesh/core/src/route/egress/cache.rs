@@ -1,14 +1,21 @@
 //! Caches one client's compiled egress routes until its labels or the view's configuration objects change.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 
 use super::EgressRoutes;
 use crate::{
-    route::{ClientAttributes, LiveClient},
+    model::Protocol,
+    route::{ClientAttributes, LiveClient, RouteTable},
     view::View,
 };
+
+/// Clients choose the hosts, so a full cache of route tables is cleared.
+const TABLES_MAX: usize = 1_024;
+
+type HostPort = (Box<str>, u16, Protocol);
 
 /// A cache of `EgressRoutes`. Recompiles on first use after a change, so that DNS and the data path agree.
 #[derive(Debug)]
@@ -23,6 +30,8 @@ struct CompiledRoutes {
     view: Arc<View>,
     client: Arc<ClientAttributes>,
     routes: Arc<EgressRoutes>,
+    /// These also depend on services, so they last only as long as `view`.
+    tables: Mutex<HashMap<HostPort, Arc<RouteTable>>>,
 }
 
 impl EgressRoutesCache {
@@ -36,18 +45,35 @@ impl EgressRoutesCache {
     /// Returns the egress routes for `view`, compiling them if needed.
     #[must_use]
     pub fn load(&self, view: &Arc<View>) -> Arc<EgressRoutes> {
+        Arc::clone(&self.compile(view).routes)
+    }
+
+    /// See [`EgressRoutes::compile_table`].
+    #[doc(hidden)]
+    pub fn load_table(&self, view: &Arc<View>, host: &str, port: u16, protocol: Protocol) -> Arc<RouteTable> {
+        let compiled = self.compile(view);
+        let mut tables = compiled.tables.lock();
+        if tables.len() >= TABLES_MAX {
+            tables.clear();
+        }
+        let compile = || Arc::new(compiled.routes.compile_table(view, host, port, protocol));
+        Arc::clone(tables.entry((host.into(), port, protocol)).or_insert_with(compile))
+    }
+
+    fn compile(&self, view: &Arc<View>) -> Arc<CompiledRoutes> {
         let (client, last) = (self.client.load(), self.compiled.load());
-        let routes = match last.as_deref().filter(|last| Arc::ptr_eq(&last.client, &client)) {
-            Some(last) if Arc::ptr_eq(&last.view, view) => return Arc::clone(&last.routes),
+        let routes = match last.as_ref().filter(|last| Arc::ptr_eq(&last.client, &client)) {
+            Some(last) if Arc::ptr_eq(&last.view, view) => return Arc::clone(last),
             Some(last) if last.view.has_same_mesh_objects(view) => Arc::clone(&last.routes),
             _ => Arc::new(EgressRoutes::compile(view, &client)),
         };
-        let compiled = CompiledRoutes {
+        let compiled = Arc::new(CompiledRoutes {
             view: Arc::clone(view),
             client,
-            routes: Arc::clone(&routes),
-        };
-        self.compiled.store(Some(Arc::new(compiled)));
-        routes
+            routes,
+            tables: Mutex::default(),
+        });
+        self.compiled.store(Some(Arc::clone(&compiled)));
+        compiled
     }
 }

@@ -69,7 +69,7 @@ impl ServiceEntries {
 
     /// Derives each host's virtual addresses from its name, so that they survive a restart. After a collision the later
     /// host takes the next free ones.
-    fn allocate_addresses(&mut self, host: &str) {
+    pub(super) fn allocate_addresses(&mut self, host: &str) {
         if self.addresses.contains_key(host) {
             return;
         }
@@ -136,7 +136,7 @@ impl ServiceEntries {
 
 /// Which namespace's object applies when several name the same host. The order is Istio's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum NamespacePrecedence {
+pub(in crate::route) enum NamespacePrecedence {
     Caller,
     /// The namespace of the host's ServiceEntry.
     Host,
@@ -145,7 +145,11 @@ pub(super) enum NamespacePrecedence {
 }
 
 impl NamespacePrecedence {
-    pub(super) fn for_object(parsed: &ParsedObject, client: &ClientAttributes, host: Option<&Namespace>) -> Self {
+    pub(in crate::route) fn for_object(
+        parsed: &ParsedObject,
+        client: &ClientAttributes,
+        host: Option<&Namespace>,
+    ) -> Self {
         match parsed.object.id.namespace() {
             namespace if Some(namespace) == client.namespace.as_ref() => Self::Caller,
             namespace if Some(namespace) == host => Self::Host,

@@ -28,12 +28,7 @@ pub(super) fn check_eligible(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Res
     if let Some((MtlsMode::Strict, policy)) = modes.for_port(port) {
         return Err(RankReason::MutualTlsRequired(format!("{policy} is STRICT").into()));
     }
-    if requires_istio_mutual(
-        query.entry,
-        view.region(),
-        (service, query.port, query.subset),
-        &source.client,
-    ) {
+    if requires_istio_mutual(query.entry, view, (service, query.port, query.subset), &source.client) {
         let rule = format!("the DestinationRule for {service} sets ISTIO_MUTUAL");
         return Err(RankReason::MutualTlsRequired(rule.into()));
     }

@@ -39,7 +39,7 @@ impl<'a> FailoverSettings<'a> {
         let policies = policies_of(service);
         let balance = service.and_then(|service| {
             let target = (service, query.port, query.subset);
-            policy_for_port(entry, query.view.region(), target, &query.source.client).balance
+            policy_for_port(entry, query.view, target, &query.source.client).balance
         });
         let is_hashed = balance
             .as_ref()

@@ -1,9 +1,8 @@
 //! Which region's objects apply to a service that several regions define. Deterministic, no I/O.
 
-use std::{collections::HashSet, mem::discriminant};
-
 use crate::{
     model::RegionId,
+    route::export::PARTIAL_ANNOTATION,
     rules::{ParsedObject, Spec},
     view::{ServiceEntry, View},
 };
@@ -40,33 +39,38 @@ pub(crate) fn keep_effective_region<'a, T>(
     found
 }
 
-/// Whether this region's rules for an imported service replace different ones of the region that defined it first. A
-/// region that defines the service too never uses another's rules, so it overrides nothing.
+/// Whether this region's clients follow other routes or DestinationRules for a service than a peer has sent for it.
 #[must_use]
 pub fn has_local_override(view: &View, entry: &ServiceEntry) -> bool {
-    let origins = entry.service.as_ref().map_or(&[][..], |service| &service.origins);
-    let (Some(own), Some(owner)) = (view.region().filter(|own| !origins.contains(own)), origins.first()) else {
+    let (Some(own), Some(service)) = (view.region(), &entry.service) else {
         return false;
     };
-    // SLOs do not affect routing, and each region has its own rollouts, failover policies and selectors.
-    let is_compared = |rule: &&Spec| {
-        !matches!(
-            rule,
-            Spec::Objective(_) | Spec::Rollout(_) | Spec::Split(_) | Spec::Failover(_) | Spec::Selector(_)
-        )
-    };
-    let of = |region: &RegionId| -> Vec<&Spec> {
-        let objects = entry
-            .rulings
-            .values()
-            .filter(|parsed| parsed.object.id.region() == region);
-        objects.map(|parsed| &parsed.rule).filter(is_compared).collect()
-    };
-    let (ours, theirs) = (of(own), of(owner));
-    // Compare only the kinds that this region defines: rules of one kind always come from a single region.
-    let kinds: HashSet<_> = ours.iter().map(|rule| discriminant(*rule)).collect();
-    kinds.into_iter().any(|kind| {
-        let is_like = |other: &&&Spec| discriminant(**other) == kind;
-        theirs.iter().any(|it| is_like(&it)) && !ours.iter().filter(is_like).eq(theirs.iter().filter(is_like))
-    })
+    let is_defined_here = service.origins.contains(own);
+    let peers = service
+        .origins
+        .iter()
+        .filter(|it| *it != own)
+        .take(if is_defined_here { usize::MAX } else { 1 });
+    let kinds: [fn(&Spec) -> bool; 2] = [
+        |it| matches!(it, Spec::Routes(_)),
+        |it| matches!(it, Spec::Destinations(_)),
+    ];
+    peers
+        .flat_map(|peer| kinds.map(|is_kind| (peer, is_kind)))
+        .any(|(peer, is_kind)| {
+            let [ours, theirs] = [own, peer].map(|region| {
+                Vec::from_iter(
+                    entry
+                        .rulings
+                        .values()
+                        .filter(|it| it.object.id.region() == region && is_kind(&it.rule)),
+                )
+            });
+            let is_comparable =
+                !theirs.is_empty() && !theirs.iter().any(|it| it.object.body.contains(PARTIAL_ANNOTATION));
+            // A region that only imports the service follows the peer's rules of each kind that it lacks.
+            is_comparable
+                && (is_defined_here || !ours.is_empty())
+                && !ours.iter().map(|it| &it.rule).eq(theirs.iter().map(|it| &it.rule))
+        })
 }

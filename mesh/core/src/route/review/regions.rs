@@ -22,6 +22,10 @@ impl ObjectReviewer<'_> {
         let host = policy.service.clone().map(RuleHost::Service);
         let service = host.and_then(|host| self.check_host_registered(&host, "spec.service"));
         let mut findings = Vec::from_iter(service);
+        for (at, to) in policy.fallback.iter().enumerate() {
+            let text = self.describe_missing_service(&parsed.object.id, to, "this fallback is skipped");
+            findings.extend(text.map(|text| FieldFinding::warning(&format!("spec.fallback[{at}]"), text)));
+        }
         // A view of files knows no regions.
         if self.has_services {
             findings.extend(find_unknown_regions(self.view, parsed));

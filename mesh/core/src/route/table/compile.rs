@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
-    route::{ClientAttributes, FailoverPolicies, RouteTarget},
+    route::{ClientAttributes, ExternalResolver, FailoverPolicies, RouteTarget},
     rules::{IpRange, RouteAction, RouteBackend, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet},
     view::{ServiceEntry, View},
 };
@@ -115,10 +115,15 @@ impl TableCompiler<'_> {
             };
             find_active_rollout(self.view.entry_of(service)?, region)
         };
+        let external = ExternalResolver {
+            policies: FailoverPolicies::for_service(self.view, &self.target.service),
+            ..ExternalResolver::new(self.view, id, self.client, Some(self.target.port))
+        };
+        let resolve = |to: &_| self.resolve_destination(to, id.region());
         let is_undefined = |backend: &RouteBackend| has_undefined_subset(self.view, backend, self.client);
         let build = |(rule, matches): (Arc<RouteRule>, _)| RouteEntry {
             undefined_subset_at: rule.action.backends().iter().position(is_undefined),
-            ..RouteEntry::new(id, rule, matches, |to| self.resolve_destination(to, id.region()))
+            ..RouteEntry::new(id, rule, matches, resolve, |to| external.resolve(to).ok())
         };
         split_rule(&rule, matches, find_rollout)
             .into_iter()

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     model::{ObjectId, ServiceName},
-    route::{ClientAttributes, RouteTarget},
+    route::{ClientAttributes, ExternalResolver, RouteTarget},
     rules::{RouteDestination, RouteRule},
     view::View,
 };
@@ -25,7 +25,9 @@ impl IngressCompiler<'_> {
     pub(crate) fn compile(&self, id: &ObjectId, rule: &Arc<RouteRule>, matches: Box<[usize]>) -> Vec<RouteEntry> {
         let find_rollout =
             |service: &ServiceName| find_active_rollout(self.view.entry_of(service)?, self.view.region());
-        let build = |(rule, matches)| RouteEntry::new(id, rule, matches, |to| self.resolve(to));
+        let external = ExternalResolver::new(self.view, id, self.client, None);
+        let build =
+            |(rule, matches)| RouteEntry::new(id, rule, matches, |to| self.resolve(to), |to| external.resolve(to).ok());
         split_rule(rule, matches, find_rollout).into_iter().map(build).collect()
     }
 

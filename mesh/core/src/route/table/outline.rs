@@ -37,7 +37,7 @@ impl RouteEntry {
     /// Describes what happens to matching requests.
     #[must_use]
     pub fn describe_action(&self) -> String {
-        let is_missing = |at: usize| self.targets.get(at).is_some_and(Option::is_none);
+        let is_missing = |at: usize| self.destination(at).is_none();
         let mut parts = vec![self.rule.describe_action(is_missing)];
         parts.extend(self.rule.describe_policies());
         parts.join("; ")

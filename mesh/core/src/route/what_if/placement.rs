@@ -17,10 +17,10 @@ use crate::{
     },
     route::{
         CandidateRank, EGRESS_GATEWAY_PORT, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate,
-        RouteQuery, RouteSource, build_plan, eject::FailureKind, explain::service_with_subset_endpoints,
-        failover::FailoverPolicies, find_effective_policy,
+        RouteQuery, RouteSource, RouteTarget, build_plan, eject::FailureKind, explain::service_with_subset_endpoints,
+        failover::FailoverPolicies, find_effective_policy, list_fallbacks,
     },
-    rules::{LbAlgorithm, Spec, rollout::rollout_version},
+    rules::{LbAlgorithm, Spec},
     view::{ServiceEntry, View},
 };
 
@@ -106,7 +106,7 @@ impl<'a> ScenarioPlanner<'a> {
         }
         ports.sort_unstable();
         ports.dedup();
-        let tables = self.routes.list_tables(name, &ports, &source.client);
+        let tables = self.routes.list_tables(name, &ports, source);
         let place = |to: &Destination| self.place_destination(entry, to, source, is_in_scope);
         let mut tables = Vec::from_iter(tables.iter().map(|it| Vec::from_iter(it.iter().filter_map(place))));
         let severity = |table: &[Placement]| {
@@ -159,7 +159,7 @@ impl<'a> ScenarioPlanner<'a> {
             Some(_) => build_plan(&after, self.faults),
             None => build_plan(&after, &ScopeDown { planner, entry }),
         };
-        let balance = find_effective_policy(entry, query.view.region(), target, &query.source.client).balance;
+        let balance = find_effective_policy(entry, query.view, target, &query.source.client).balance;
         let is_sticky = balance.is_some_and(|balance| matches!(balance.choice, LbAlgorithm::Hash(_)));
         let mut placement = Placement {
             weight: to.share,
@@ -185,11 +185,27 @@ impl<'a> ScenarioPlanner<'a> {
             let served = self.scope_share(&baseline);
             (placement.served_by_scope, placement.served_by_region) = (served, sum_shares(&baseline, in_region));
             placement.problem = self.find_problem(to, served, &during, &source.locality.region);
+            if let Some(problem) = &mut placement.problem
+                && during.is_down()
+                && let Some(fallback) = self.find_fallback(&query, target)
+            {
+                problem.text += &format!("; its fallback {} would serve", fallback.describe());
+            }
             if subset.is_some() && served >= TOLERANCE {
-                placement.subset_capacity = self.sum_declared_capacity(&during).map(|it| (describe_target(to), it));
+                placement.subset_capacity = self.sum_declared_capacity(&during).map(|it| (to.target.describe(), it));
             }
         }
         Some(placement)
+    }
+
+    fn find_fallback(&self, query: &RouteQuery<'_>, target: &RouteTarget) -> Option<RouteTarget> {
+        let (view, client) = (query.view, &query.source.client);
+        list_fallbacks(view, target, client).into_iter().find(|fallback| {
+            let entry = service_with_subset_endpoints(view, fallback, client).unwrap_or_default();
+            build_plan(&fallback.as_query(query, &entry), self.faults)
+                .candidates()
+                .any(|it| self.is_survivor(it))
+        })
     }
 
     /// `None` unless endpoints would remain, and all of them declare a capacity.
@@ -265,14 +281,14 @@ impl<'a> ScenarioPlanner<'a> {
         let (mut cause, rule) = ("no-endpoint", self.find_limiting_rule(to));
         let text = match (ready.map(|it| policies.pinned_by(&it.endpoint.locality.region)), rule) {
             (None, None) => format!("the clients in {client} have no ready endpoint"),
-            (None, Some(rule)) => format!("{rule}: {} has no ready endpoint", describe_target(to)),
+            (None, Some(rule)) => format!("{rule}: {} has no ready endpoint", to.target.describe()),
             (Some(Some(policy)), _) => return explain_residency(policy, client),
             (_, Some(rule)) if to.target.subset.is_none() && to.target.region.is_none() => format!(
                 "{rule}: only {place} has ready endpoints of {0}; if it runs in another region, run \
                  `isthmus export {0} --to {client}` there",
                 to.target.service
             ),
-            (_, Some(rule)) => format!("{rule}: only {place} has ready endpoints of {}", describe_target(to)),
+            (_, Some(rule)) => format!("{rule}: only {place} has ready endpoints of {}", to.target.describe()),
             _ if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => {
                 cause = "residency";
                 format!("an egress gateway serves only the clients in {client}")
@@ -332,14 +348,6 @@ fn explain_residency(policy: &ObjectId, client: &RegionId) -> PredictedProblem {
     PredictedProblem {
         rule: policy.to_string(),
         ..build_problem("residency", client.as_str(), text, true)
-    }
-}
-
-/// Formats as `pay.shop v2`.
-fn describe_target(to: &Destination) -> String {
-    match to.target.subset.as_deref() {
-        Some(subset) => format!("{} {}", to.target.service, rollout_version(subset).unwrap_or(subset)),
-        None => to.target.service.to_string(),
     }
 }
 

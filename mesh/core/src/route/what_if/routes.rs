@@ -10,7 +10,7 @@ use http::HeaderMap;
 use crate::{
     model::{Protocol, ServiceName},
     route::{
-        ClientAttributes, RouteEntry, RouteTable, RouteTarget, explain::compute_backend_shares,
+        ClientAttributes, RouteEntry, RouteSource, RouteTable, RouteTarget, explain::compute_backend_shares,
         find_indirectly_routed_services,
     },
     rules::{PathPrefixFilter, RequestAttributes, Spec},
@@ -104,19 +104,15 @@ impl<'a> RouteIndex<'a> {
 
     /// Returns the destinations in a service of each table through which the client may call it: first those of its
     /// own `ports`, then those of other services. The shares of a table add up to 1 or, except in the first, to 0.
-    pub(super) fn list_tables(
-        &self,
-        name: &ServiceName,
-        ports: &[u16],
-        client: &ClientAttributes,
-    ) -> Vec<Vec<Destination>> {
-        let known = self.backends.get(name);
+    pub(super) fn list_tables(&self, name: &ServiceName, ports: &[u16], source: &RouteSource) -> Vec<Vec<Destination>> {
+        let (known, client) = (self.backends.get(name), &source.client);
         let mut tables = Vec::new();
         if self.ingresses.iter().any(|ingress| ingress.client == *client) {
             let rules = known.iter().flat_map(|it| &it.of_ingresses);
             let rules = rules.filter(|(of, _)| *of == client).map(|(_, rule)| *rule);
             tables.push(list_destinations(name, name, rules));
         } else {
+            let client = &client.placed_in(&source.locality, &source.cluster);
             tables.extend(
                 ports
                     .iter()

@@ -36,7 +36,7 @@ pub(super) fn read_service(field: &SpecField<'_>, own: &Namespace) -> Option<Ser
     name.ok_or_reject(ServiceName::new(name.text()?, namespace))
 }
 
-/// Parses a backend reference. One that is not a service is kept by name and never resolves.
+/// Parses a backend reference. One of an unknown kind is kept by name and never resolves.
 pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option<RouteDestination> {
     let (group, kind, port) = (field.get("group"), field.get("kind"), field.get("port"));
     let kind_text = kind.text().unwrap_or("Service");
@@ -47,6 +47,11 @@ pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option
             RuleHost::Service(read_service(field, own)?)
         }
         (MCS_GROUP, "ServiceImport") => RuleHost::Service(read_service(field, own)?),
+        ("networking.istio.io", "Hostname") => {
+            // Earlier releases stored any other field.
+            field.mark_all_read();
+            RuleHost::Outside(field.get("name").required().text()?.to_ascii_lowercase().into())
+        }
         _ => {
             let name = field.get("name").required().text()?;
             field.warn(format!(

@@ -6,11 +6,15 @@ use std::collections::BTreeSet;
 use super::rollout::read_service;
 use crate::{
     model::{RegionId, ServiceName},
-    rules::{BasisPoints, LocalityPattern, LocalityWeights, ObjectMetadata, SpecField, TrafficDistribution},
+    rules::{
+        BasisPoints, LocalityPattern, LocalityWeights, ObjectMetadata, RouteDestination, RuleHost, SpecField,
+        TrafficDistribution, read_host,
+    },
 };
 
 /// Maximum regions in one list. It keeps planning cheap, and is far above the size of any mesh.
 const REGIONS_MAX: usize = 256;
+const FALLBACKS_MAX: usize = 8;
 const WEIGHT_MAX: u32 = 10_000;
 
 /// What errors, latency and learned capacity do to traffic. Dead endpoints are avoided in every mode.
@@ -45,6 +49,9 @@ pub struct FailoverPolicySpec {
     pub use_latency: Option<bool>,
     /// Whether learned concurrency limits move traffic.
     pub use_capacity: Option<bool>,
+    /// The services that take the requests, in order, while no region can serve `service`.
+    #[doc(hidden)]
+    pub fallback: Vec<RouteDestination>,
 }
 
 impl FailoverPolicySpec {
@@ -98,6 +105,7 @@ pub(in crate::rules) fn read_failover_policy(spec: &SpecField<'_>, metadata: &Ob
     let percent = spec.get("maxRemotePercent").integer_in(0..=100_u32);
     let policy = FailoverPolicySpec {
         service: service.optional(|service| read_service(service, metadata)).flatten(),
+        fallback: read_fallback(spec, metadata),
         distribution: read_distribution(spec),
         order: spec.get("order").optional(read_regions),
         allowed_regions: allowed.optional(read_regions).map(BTreeSet::from_iter),
@@ -111,6 +119,28 @@ pub(in crate::rules) fn read_failover_policy(spec: &SpecField<'_>, metadata: &Ob
     };
     warn_about_excluded_preferences(spec, &policy);
     policy
+}
+
+fn read_fallback(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> Vec<RouteDestination> {
+    let (field, own) = (spec.get("fallback"), spec.get("service"));
+    if !own.is_some() {
+        field.reject_if_present("needs spec.service; write a policy for each service");
+    }
+    let read = |item: &SpecField<'_>| {
+        let (service, subset, port) = (item.get("service"), item.get("subset").text(), item.get("port").port());
+        if !service.is_some() && subset.is_none() {
+            return item.reject_as_none("names nothing; give it a service or a subset");
+        }
+        match read_host(if service.is_some() { &service } else { &own }, &metadata.namespace)? {
+            host @ RuleHost::Service(_) => Some(RouteDestination {
+                host,
+                port,
+                subset: subset.map(Into::into),
+            }),
+            _ => service.reject_as_none("is not a mesh service; write <name> or <name>.<namespace>"),
+        }
+    };
+    field.items_up_to(FALLBACKS_MAX).iter().filter_map(read).collect()
 }
 
 fn read_evidence_mode(field: &SpecField<'_>) -> EvidenceMode {

@@ -29,6 +29,10 @@ pub struct DestinationRuleSpec {
 }
 
 impl DestinationRuleSpec {
+    pub(crate) fn has_tls(&self) -> bool {
+        self.all_policies().any(|policy| policy.tls.is_some())
+    }
+
     /// The policies of the host, of its subsets and of their ports.
     pub(crate) fn all_policies(&self) -> impl Iterator<Item = &TrafficPolicy> {
         let all = self.subsets.iter().map(|it| &it.policies).chain([&self.policies]);
@@ -55,11 +59,6 @@ pub(in crate::rules) fn read_destination_rule(
     let own = &metadata.namespace;
     let host = spec.get("host").required();
     let host = read_host(&host, own);
-    if matches!(host, Some(RuleHost::Wildcard(_))) {
-        spec.get("host").warn_keep_checking(
-            "is a wildcard: only its tls applies, and only to hosts outside the mesh; write a rule for each service",
-        );
-    }
     let policies = |field: SpecField<'_>| {
         let policies = field.optional(|field| policy::read_traffic_policy(field, host.as_ref()));
         policies.unwrap_or_default()

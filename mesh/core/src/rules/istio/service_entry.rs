@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use serde_json::Value;
+
 use crate::{
-    model::{Namespace, ServiceName, is_virtual_address},
+    model::{Labels, Namespace, RegionId, ServiceName, is_virtual_address},
     names::host::parse_host_name,
     rules::{IpRange, ObjectMetadata, SpecField, routing::fields::read_export_to},
 };
@@ -40,6 +42,7 @@ pub struct ServiceEntryPort {
     pub target: u16,
     /// Whether the port's protocol carries no host name: neither a Host header nor an SNI.
     pub is_opaque: bool,
+    pub(crate) is_http2: bool,
 }
 
 /// An endpoint of a ServiceEntry.
@@ -51,6 +54,9 @@ pub struct ServiceEntryEndpoint {
     pub ports: BTreeMap<Box<str>, u16>,
     /// The endpoint's share of connections, relative to the other endpoints. At least 1.
     pub weight: u32,
+    pub(crate) labels: Labels,
+    /// From `locality`.
+    pub(crate) region: Option<RegionId>,
 }
 
 impl ServiceEntrySpec {
@@ -59,6 +65,10 @@ impl ServiceEntrySpec {
     #[must_use]
     pub fn is_assignable_address(address: IpAddr) -> bool {
         matches!(address, IpAddr::V4(v4) if v4.octets()[0] == 240) && !is_virtual_address(address)
+    }
+
+    pub(crate) fn has_host(&self, host: &str) -> bool {
+        self.hosts.iter().any(|name| host_matches(name, host))
     }
 
     /// Whether the entry covers `port`. An entry without ports covers all.
@@ -211,6 +221,7 @@ fn read_ports(field: &SpecField<'_>) -> Vec<ServiceEntryPort> {
             number: port,
             name: text.into(),
             target: target.integer().unwrap_or(port),
+            is_http2: matches!(protocol.as_str(), "HTTP2" | "GRPC"),
             is_opaque: matches!(protocol.as_str(), "TCP" | "MONGO" | "MYSQL" | "REDIS"),
         });
     }
@@ -234,7 +245,18 @@ fn read_endpoints(field: &SpecField<'_>, ports: &[ServiceEntryPort], resolution:
             address.reject("is a name, and resolution is STATIC; write DNS");
         }
         let warning = "is not supported: endpoints are chosen by weight";
-        item.warn_keys(&["labels", "locality", "network", "serviceAccount"], warning);
+        item.warn_keys(&["network", "serviceAccount"], warning);
+        // Earlier releases stored any value in these two.
+        let labels = item
+            .get("labels")
+            .raw()
+            .and_then(Value::as_object)
+            .into_iter()
+            .flatten();
+        let locality = item.get("locality").raw().and_then(Value::as_str);
+        item.get("locality").warn_if_present(
+            "counts only for the regions that a FailoverPolicy excludes: endpoints are chosen by weight",
+        );
         let mut own = BTreeMap::new();
         for (name, number) in item.get("ports").entries() {
             if !ports.iter().any(|port| *port.name == *name) {
@@ -245,6 +267,10 @@ fn read_endpoints(field: &SpecField<'_>, ports: &[ServiceEntryPort], resolution:
         ServiceEntryEndpoint {
             address: text.into(),
             ports: own,
+            labels: labels
+                .filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)))
+                .collect(),
+            region: locality.and_then(|text| text.split('/').next()?.parse().ok()),
             weight: read_weight(&item.get("weight")),
         }
     };

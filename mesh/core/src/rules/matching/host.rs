@@ -30,6 +30,11 @@ impl RuleHost {
         }
     }
 
+    /// Whether this destination is the external host that a client called, which is also what a wildcard means there.
+    pub(crate) fn stands_for(&self, host: &str) -> bool {
+        matches!(self, Self::Wildcard(_)) || self.to_string() == host
+    }
+
     /// If this is a wildcard that matches a name of the service, returns how many bytes its `*` stands for. Fewer is
     /// more specific.
     #[must_use]
@@ -45,7 +50,7 @@ impl RuleHost {
 
     /// Whether this is a wildcard that matches only services, such as `*.shop.svc.cluster.local`, or that may match
     /// some, such as `*.shop`.
-    pub(in crate::rules) fn is_mesh_wildcard(&self) -> bool {
+    pub(crate) fn is_mesh_wildcard(&self) -> bool {
         let Self::Wildcard(pattern) = self else { return false };
         let end = pattern.trim_start_matches('*');
         let overlaps = |suffix: &&str| end.ends_with(*suffix) || suffix.ends_with(end);

@@ -84,6 +84,19 @@ pub struct GatewayScope {
 }
 
 impl RouteMatch {
+    /// Whether it matches every request in its scope, perhaps by the prefix `/`.
+    pub(crate) fn is_catch_all(&self) -> bool {
+        let rest = Self {
+            path: self
+                .path
+                .clone()
+                .filter(|path| !matches!(path.rewritable_prefix(), Some("" | "/"))),
+            any_case: false,
+            ..self.clone()
+        };
+        rest.matches_everything()
+    }
+
     /// Whether the request satisfies all conditions.
     #[must_use]
     pub fn matches(&self, request: &RequestAttributes<'_>) -> bool {

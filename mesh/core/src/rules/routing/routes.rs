@@ -7,7 +7,7 @@ use http::{HeaderValue, StatusCode};
 
 use super::gateway::{ExternalAuthFilter, GatewayBinding};
 use crate::{
-    model::{Namespace, Protocol},
+    model::{Namespace, Protocol, ServiceName},
     rules::{HeaderOrder, HeaderPolicy, RouteDestination, RouteMatch, RuleHost, SpecField, StringMatcher},
 };
 
@@ -56,13 +56,43 @@ impl RouteSet {
         self.style == RouteMergeMode::Whole && self.clients.is_some()
     }
 
+    /// Whether a rule can serve `host` without any endpoint of it.
+    pub(crate) fn leads_away_from(&self, host: &RuleHost) -> bool {
+        let mut actions = self.rules.iter().map(|rule| rule.action.backends());
+        actions.any(|backends| backends.is_empty() || backends.iter().any(|it| it.to.host != *host))
+    }
+
+    /// Whether the rules do more to the traffic of a host than set timeouts and retries.
+    pub(crate) fn changes_traffic(&self) -> bool {
+        let changes_port = |rule: &RouteRule| {
+            let is_matched =
+                |port| !rule.matches.is_empty() && rule.matches.iter().all(|it| it.scope.port == Some(port));
+            rule.action
+                .backends()
+                .iter()
+                .any(|it| it.to.port.is_some_and(|port| !is_matched(port)))
+        };
+        self.parents.iter().any(|parent| self.leads_away_from(&parent.host))
+            || self.rules.iter().any(|rule| !rule.is_plain() || changes_port(rule))
+    }
+
+    /// The services among the hosts that need no workloads.
+    pub(crate) fn redirected_services(&self) -> impl Iterator<Item = &ServiceName> {
+        let hosts = self.parents.iter().map(|parent| &parent.host);
+        hosts
+            .filter(|host| self.leads_away_from(host))
+            .filter_map(RuleHost::service)
+    }
+
     /// Whether only ingresses use the rules.
     pub(crate) fn is_only_for_gateways(&self) -> bool {
         self.gateways.is_some() && self.parents.is_empty()
     }
 
     /// Whether the rules can affect a service that they do not name as a host.
-    pub(crate) fn is_indirect(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_indirect(&self) -> bool {
         self.is_delegate || self.wildcard_hosts().next().is_some() || self.delegates().next().is_some()
     }
 }
@@ -178,6 +208,24 @@ impl RouteRule {
     pub fn authority(&self) -> Option<&str> {
         let rewritten = self.rewrite.as_ref().and_then(|rewrite| rewrite.authority.as_deref());
         rewritten.or(self.host_header.as_deref())
+    }
+
+    /// Whether the rule passes requests and responses on unchanged, to any endpoint of its destinations.
+    pub(crate) fn is_plain(&self) -> bool {
+        let plain = Self {
+            timeout: self.timeout,
+            retry: self.retry.clone(),
+            ..Self::new(
+                self.traffic,
+                self.name.clone(),
+                self.matches.clone(),
+                self.action.clone(),
+            )
+        };
+        let is_plain_backend = |it: &RouteBackend| {
+            it.to.subset.is_none() && it.authority.is_none() && it.headers == HeaderPolicy::default()
+        };
+        *self == plain && self.action.backends().iter().all(is_plain_backend)
     }
 
     /// Iterates over the hosts of all backends and mirrors.

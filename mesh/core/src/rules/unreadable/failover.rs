@@ -8,7 +8,7 @@ use super::{UnreadableFallback, node::FieldWithErrors};
 use crate::model::RegionId;
 
 /// Fields that cannot exclude a region.
-const PREFERENCES: [&str; 5] = ["mode", "weights", "order", "evidence", "maxRemotePercent"];
+const PREFERENCES: [&str; 6] = ["fallback", "mode", "weights", "order", "evidence", "maxRemotePercent"];
 
 /// Drops unreadable preferences. If any other field is unreadable, it may have excluded any region, so no request leaves
 /// the region and the region names that can still be made out stay in effect.

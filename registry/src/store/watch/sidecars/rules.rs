@@ -12,9 +12,13 @@ use mesh::{
 use super::first_calls::{FirstCallInput, needs_full_rules};
 use crate::store::catalog::{CatalogState, ResourceChange};
 
+type PlannedDelivery = (RuleDelivery, Option<(ServiceName, FirstCallInput)>);
+
 /// The objects that a commit changed, each with its new delivery. That of a removed object is empty.
 pub(super) struct RuleChanges {
-    deliveries: BTreeMap<ObjectId, (RuleDelivery, Option<(ServiceName, FirstCallInput)>)>,
+    deliveries: BTreeMap<ObjectId, PlannedDelivery>,
+    /// The services that were added or removed, which changes who needs their routes.
+    services: Vec<ServiceName>,
     has_cluster_ips: bool,
 }
 
@@ -25,7 +29,7 @@ impl RuleChanges {
             _ => None,
         });
         let mut ids: BTreeSet<_> = changed.collect();
-        let has_selectors = |state: &CatalogState| state.objects_of_kind("ServiceSelector").next().is_some();
+
         if changes.is_none() || !ids.is_empty() && has_selectors(before) != has_selectors(after) {
             ids.extend(
                 before
@@ -35,22 +39,40 @@ impl RuleChanges {
             );
         }
         let has_cluster_ips = !ids.is_empty() && has_selectors(after);
-        let plan = |id: &ObjectId| match after.resource(&ResourceKey::Object(id.clone())) {
-            Some(CatalogResource::Object(object)) => {
-                let is_local = Some(id.region()) == after.region();
-                let parsed = ParsedObject::parse(object);
-                let mut delivery = RuleDelivery::plan(&parsed, has_cluster_ips && is_local);
-                delivery.fact = delivery.fact.filter(|_| is_local);
-                let first_call =
-                    FirstCallInput::extract(&parsed.rule, &delivery).filter(|_| !delivery.recipients.is_empty());
-                (delivery, first_call)
+        let services = changes.into_iter().flatten().filter_map(|change| match &change.key {
+            ResourceKey::Service(name) if before.service(name).is_some() != after.service(name).is_some() => {
+                Some(name.clone())
             }
-            _ => Default::default(),
-        };
+            _ => None,
+        });
         Self {
-            deliveries: ids.into_iter().map(|id| (id.clone(), plan(id))).collect(),
+            deliveries: ids
+                .into_iter()
+                .map(|id| (id.clone(), plan_delivery(after, id, has_cluster_ips)))
+                .collect(),
+            services: services.collect(),
             has_cluster_ips,
         }
+    }
+}
+
+fn has_selectors(state: &CatalogState) -> bool {
+    state.objects_of_kind("ServiceSelector").next().is_some()
+}
+
+fn plan_delivery(state: &CatalogState, id: &ObjectId, has_cluster_ips: bool) -> PlannedDelivery {
+    match state.resource(&ResourceKey::Object(id.clone())) {
+        Some(CatalogResource::Object(object)) => {
+            let is_local = Some(id.region()) == state.region();
+            let parsed = ParsedObject::parse(object);
+            let mut delivery = RuleDelivery::plan(&parsed, has_cluster_ips && is_local);
+            delivery.cover_unregistered_hosts(&parsed, |name| !is_local || state.service(name).is_some());
+            delivery.fact = delivery.fact.filter(|_| is_local);
+            let first_call =
+                FirstCallInput::extract(&parsed.rule, &delivery).filter(|_| !delivery.recipients.is_empty());
+            (delivery, first_call)
+        }
+        _ => Default::default(),
     }
 }
 
@@ -91,8 +113,17 @@ impl RuleIndex {
     }
 
     /// Returns each object that a group must now get again, or drop.
-    pub(super) fn apply(&mut self, changes: RuleChanges, state: &CatalogState) -> Vec<(ResourceKey, Recipients)> {
+    pub(super) fn apply(&mut self, mut changes: RuleChanges, state: &CatalogState) -> Vec<(ResourceKey, Recipients)> {
         let mut changed: BTreeSet<_> = changes.deliveries.keys().cloned().collect();
+        for service in changes.services {
+            for id in self.by_recipients.get(&Recipients::CallersOf(service)) {
+                changes.has_cluster_ips = has_selectors(state);
+                changes
+                    .deliveries
+                    .entry(id.clone())
+                    .or_insert_with(|| plan_delivery(state, id, changes.has_cluster_ips));
+            }
+        }
         let (mut services, mut namespaces) = (BTreeSet::new(), BTreeSet::new());
         for (id, (new, first_call)) in changes.deliveries {
             let object = self.objects.entry(id.clone()).or_default();

@@ -263,7 +263,7 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
     }
     // TLS settings apply only to external hosts. A two-label name such as `example.com` may be one, or the service
     // `example` in the namespace `com`.
-    if !is_external {
+    if !is_external && !matches!(host, Some(host @ RuleHost::Wildcard(_)) if !host.is_mesh_wildcard()) {
         field.warn(
             "is only for hosts outside the mesh: connections between workloads always use mutual TLS with mesh \
              identities; for a backend without a proxy, write a BackendTLSPolicy",

@@ -15,13 +15,9 @@ pub(super) fn read_hosts(hosts: &SpecField<'_>, own: &Namespace, is_for_mesh: bo
         if let Some(other) = read.iter().find(overlaps) {
             field.reject(format!("is listed twice: {host} and {other} are for the same calls"));
         }
-        let is_wildcard = matches!(host, RuleHost::Wildcard(_));
+
         if matches!(&host, RuleHost::Wildcard(name) if &**name == "*") && is_for_mesh {
             field.reject("means every host; list each service that the rules apply to, or write *.svc.cluster.local");
-        } else if (matches!(host, RuleHost::Outside(_)) || is_wildcard && !host.is_mesh_wildcard()) && is_for_mesh {
-            field.warn_keep_checking(
-                "is a host outside the mesh: only timeouts, retries, the personal data tag and destinations that select TLS apply",
-            );
         }
         read.push(host);
     }

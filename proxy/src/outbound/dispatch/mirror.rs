@@ -1,4 +1,4 @@
-//! Request mirroring: sends copies of requests to other services and discards the responses. The client never waits for
+//! Request mirroring: sends copies of requests to other hosts and discards the responses. The client never waits for
 //! them. A copy is sent once the request body has been read, and is skipped if too many are in flight or the body is
 //! too large.
 
@@ -9,13 +9,17 @@ use std::{
     time::Duration,
 };
 
-use mesh::route::{RouteEntry, RouteTarget};
+use mesh::route::{Destination, ExternalTarget, RouteEntry, RouteTarget};
 use tokio::time::timeout;
 
-use super::{own_request::send_without_rules, state::OutboundWorker};
+use super::Dispatcher;
 use crate::http::{
     body::{BodyError, BodyFrame, BodyObserver, CollectedResponse, ObservedBody, ReadBody},
     call::ProxyRequest,
+};
+use crate::outbound::{
+    egress::connect::EgressState,
+    routing::{own_request::send_without_rules, state::OutboundWorker},
 };
 
 /// Maximum mirrored requests in flight; at most 16 MiB of bodies.
@@ -24,10 +28,16 @@ pub(crate) const IN_FLIGHT_MAX: usize = 256;
 const BODY_BYTES_MAX: usize = 64 * 1024;
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
 
+enum MirrorTarget {
+    Service(RouteTarget),
+    External(ExternalTarget),
+}
+
 /// A request being buffered for its mirror targets.
 pub(crate) struct PendingMirrorRequest {
     local: Arc<OutboundWorker>,
-    to: Vec<RouteTarget>,
+    egress: Arc<EgressState>,
+    to: Vec<MirrorTarget>,
     call: ProxyRequest,
     body: VecDeque<BodyFrame>,
     bytes: usize,
@@ -35,7 +45,7 @@ pub(crate) struct PendingMirrorRequest {
 
 /// Wraps a request body and buffers it for mirroring as it is read. If no rule mirrors this request, the body passes through unbuffered.
 pub(crate) fn mirror_body<B: ReadBody>(
-    local: &Arc<OutboundWorker>,
+    Dispatcher { local, egress, .. }: Dispatcher<'_>,
     entry: Option<&RouteEntry>,
     call: &ProxyRequest,
     body: B,
@@ -43,12 +53,16 @@ pub(crate) fn mirror_body<B: ReadBody>(
     let Some(entry) = entry.filter(|entry| !entry.mirrors.is_empty()) else {
         return ObservedBody::new(body);
     };
-    let mirrors = entry.rule.mirrors.iter().zip(&entry.mirrors);
+    let mirrors = entry.rule.mirrors.iter().zip(entry.targets.len()..);
     let drawn = mirrors.filter(|(mirror, _)| mirror.percent.includes(fastrand::f64()));
-    let to: Vec<_> = drawn.filter_map(|(_, target)| target.clone()).collect();
+    let to = Vec::from_iter(drawn.filter_map(|(_, at)| entry.destination(at)).map(|to| match to {
+        Destination::Service(target) => MirrorTarget::Service(target.clone()),
+        Destination::External(target) => MirrorTarget::External(target.clone()),
+    }));
     let mut observer = (!to.is_empty() && call.upgrade.is_none()).then(|| {
         Box::new(PendingMirrorRequest {
             local: Arc::clone(local),
+            egress: Arc::clone(egress),
             to,
             call: ProxyRequest::new(call.head.clone(), None),
             body: VecDeque::new(),
@@ -90,14 +104,25 @@ impl PendingMirrorRequest {
             shared.metrics.mirrors_sent.increment(1);
             let mut call = ProxyRequest::new(self.call.head.clone(), None);
             let (local, body) = (Arc::clone(&self.local), BufferedMirrorBody(self.body.clone()));
+            let egress = Arc::clone(&self.egress);
             shared.workers.spawn_on(at, "outbound-mirror", || async move {
                 let (_permit, discard) = (permit, &mut CollectedResponse::default());
+                let (local, egress) = (&local, &egress);
+                let send = async {
+                    match &target {
+                        MirrorTarget::Service(to) => send_without_rules(local, to, &mut call, body, discard).await,
+                        MirrorTarget::External(to) => {
+                            let dispatcher = Dispatcher {
+                                local,
+                                egress,
+                                dialed: None,
+                            };
+                            Box::pin(dispatcher.send_external(to, (None, None), &mut call, body, discard)).await
+                        }
+                    }
+                };
                 // The result is ignored; failures still count toward the endpoint's health.
-                let _ = timeout(
-                    MIRROR_TIMEOUT,
-                    send_without_rules(&local, &target, &mut call, body, discard),
-                )
-                .await;
+                let _ = timeout(MIRROR_TIMEOUT, send).await;
             });
         }
     }

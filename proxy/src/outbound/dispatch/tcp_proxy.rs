@@ -1,4 +1,4 @@
-//! Proxies an accepted TCP connection to a mesh service. Routes it once, by SNI if a rule needs that, then relays its bytes.
+//! Proxies an accepted TCP connection to a service or by a rule. Routes it once, by SNI if a rule needs that, then relays its bytes.
 
 use std::{
     pin::Pin,
@@ -12,20 +12,24 @@ use mesh::{net::listen::reset_on_close, route::RouteDecision};
 use tokio::{io::ReadBuf, net::TcpStream};
 use tracing::{debug, info, warn};
 
+use super::Dispatcher;
 use crate::{
     http::{
-        body::{BodyError, BodyFrame, ReadBody},
+        body::{BodyError, BodyFrame, ReadBody, ResponseWriter},
         relay::{RelayStream, begin_relay, relay_streams},
     },
     outbound::{
+        egress::connection::DirectConnection,
         inspector,
-        local_reply::OutboundError,
+        local_reply::{OutboundError, OutboundRequestError},
         policy::retry::RetryState,
         routing::{
+            context::RequestContext,
+            fallback::replace_if_down,
             route::OutboundRoute,
-            route_action,
+            route_action::{self, ConnectionBackend, MatchedRule},
             state::{OutboundState, OutboundWorker},
-            tunnel::TunnelConnector,
+            tunnel::{self, TunnelConnector},
         },
     },
 };
@@ -34,17 +38,69 @@ use crate::{
 const REFUSAL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Relays a TCP connection from an upstream's listener or from capture.
-pub(crate) async fn serve_tcp(local: &OutboundWorker, mut client: TcpStream, route: Arc<OutboundRoute>) {
+pub(crate) async fn serve_tcp(dispatcher: Dispatcher<'_>, mut client: TcpStream, route: Arc<OutboundRoute>) {
+    let local = dispatcher.local;
     let routed = match local.shared.charge_tenant() {
-        Ok(()) => route_connection(local, &client, Arc::clone(&route)).await,
+        Ok(()) => route_connection(local, &client, &route).await,
         Err(refusal) => Err(refusal),
     };
-    let route = match routed.inspect_err(|refusal| record_refusal(&route, refusal)) {
-        Ok(route) => route,
-        Err(refusal) => return refuse_connection(local, &client, &refusal),
+    let relayed = match routed.inspect_err(|refusal| record_refusal(&route, refusal)) {
+        Ok(backend) => relay_to_backend(dispatcher, &mut client, &backend).await,
+        Err(refusal) => Err(refusal),
     };
-    if let Err(refusal) = connect_and_relay(&local.shared, &mut client, &route).await {
+    if let Err(refusal) = relayed {
         refuse_connection(local, &client, &refusal);
+    }
+}
+
+/// Relays until either side closes, and returns whether both did so cleanly. After an error, the caller must reset the
+/// client's connection.
+pub(crate) async fn relay_to_backend(
+    dispatcher: Dispatcher<'_>,
+    client: &mut impl RelayStream,
+    backend: &ConnectionBackend<'_>,
+) -> Result<bool, OutboundError> {
+    let shared = &dispatcher.local.shared;
+    match backend {
+        ConnectionBackend::Service(route) => {
+            let route = replace_if_down(dispatcher.local, Arc::clone(route)).await;
+            connect_and_relay(shared, client, &route).await
+        }
+        ConnectionBackend::External(entry, to) => {
+            let DirectConnection {
+                io,
+                flow,
+                guard: _guard,
+            } = Box::pin(dispatcher.connect_external(entry, to)).await?;
+            let idle = shared.settings.load().tunnel_idle;
+            Ok(Box::pin(relay_streams(client, io, idle, &flow)).await.is_ok())
+        }
+    }
+}
+
+/// Serves a CONNECT request to a TCP port of a service.
+pub(super) async fn serve_connect(
+    dispatcher: Dispatcher<'_>,
+    route: &Arc<OutboundRoute>,
+    matched: Option<MatchedRule<'_>>,
+    client: impl ReadBody,
+    respond: &mut impl ResponseWriter,
+    context: &mut RequestContext,
+) -> Result<(), OutboundRequestError> {
+    let (local, mut backend) = (dispatcher.local, ConnectionBackend::Service(Arc::clone(route)));
+    if let Some(MatchedRule { entry, .. }) = matched {
+        context.set_rule(entry);
+        backend = route_action::pick_connection_backend(local, entry).await?;
+    }
+    match backend {
+        ConnectionBackend::Service(route) => {
+            tunnel::serve_service_connect(local, route, client, respond, context).await
+        }
+        ConnectionBackend::External(entry, to) => {
+            context.leave_mesh();
+            let DirectConnection { io, guard: _guard, .. } = Box::pin(dispatcher.connect_external(entry, to)).await?;
+            Box::pin(tunnel::accept_and_relay(&local.shared, io, client, respond)).await
+        }
     }
 }
 
@@ -55,13 +111,12 @@ fn record_refusal(route: &OutboundRoute, refusal: &OutboundError) {
         .record_connect_result(Err(refusal.reason()), Duration::ZERO);
 }
 
-/// Opens a tunnel to one of the route's endpoints and relays until either side closes. After an error, the caller must
-/// reset the client's connection.
+/// Like [`relay_to_backend`], to one of the route's own endpoints.
 pub(crate) async fn connect_and_relay(
     shared: &OutboundState,
     client: &mut impl RelayStream,
     route: &OutboundRoute,
-) -> Result<(), OutboundError> {
+) -> Result<bool, OutboundError> {
     begin_relay(client.socket());
     let mut attempts = RetryState::default();
     let mut connector =
@@ -69,7 +124,7 @@ pub(crate) async fn connect_and_relay(
     let dialed = connector.dial_next().await;
     let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
     let Some(mut tunnel) = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await? else {
-        return Ok(());
+        return Ok(false);
     };
     let record = connector.record_when_answered(&mut tunnel);
     let (flow, idle) = (&tunnel.endpoint.edge.flow, shared.settings.load().tunnel_idle);
@@ -77,7 +132,7 @@ pub(crate) async fn connect_and_relay(
     let relay = Box::pin(relay_streams(&mut *client, tunnel.stream, idle, flow));
     let ended = route.lifetimes.observe(relay, record).await;
     debug!(?ended, target = route.label, "tunnel ended");
-    Ok(())
+    Ok(ended.is_ok())
 }
 
 /// Reads a socket as a body. Has no buffer, so the relay can take the socket over at any time.
@@ -99,19 +154,19 @@ impl ReadBody for SocketBody<'_> {
 
 /// Applies the port's rules to a connection, choosing one backend for its lifetime. Waits for the ClientHello only if a
 /// rule matches on SNI.
-async fn route_connection(
+async fn route_connection<'a>(
     local: &OutboundWorker,
     client: &TcpStream,
-    route: Arc<OutboundRoute>,
-) -> Result<Arc<OutboundRoute>, OutboundError> {
+    route: &'a Arc<OutboundRoute>,
+) -> Result<ConnectionBackend<'a>, OutboundError> {
     let name = match route.table.needs_sni() {
         true => inspector::peek_server_name(client).await,
         false => None,
     };
     match route.table.decide_connection(name.as_deref()) {
-        RouteDecision::Free => Ok(route),
-        RouteDecision::Rule(entry, _) => route_action::pick_backend_route(local, entry).await,
-        RouteDecision::Nobody => Err(OutboundError::no_matching_rule(&route, &name.unwrap_or_default())),
+        RouteDecision::Free => Ok(ConnectionBackend::Service(Arc::clone(route))),
+        RouteDecision::Rule(entry, _) => route_action::pick_connection_backend(local, entry).await,
+        RouteDecision::Nobody => Err(OutboundError::no_matching_rule(route, &name.unwrap_or_default())),
     }
 }
 

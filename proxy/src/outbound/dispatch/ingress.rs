@@ -8,14 +8,9 @@ use http::{Request, Version, uri::Authority};
 use mesh::route::RouteTarget;
 
 use super::{
-    context::RequestContext,
+    Dispatcher,
+    forward::forward_to_external,
     mirror::{self, BufferedMirrorBody},
-    own_request::send_without_rules,
-    route::OutboundRoute,
-    route_action::{self, MatchedRule},
-    router::Router,
-    sanitize,
-    state::OutboundWorker,
 };
 pub(crate) use crate::http::body::CollectedResponse;
 use crate::{
@@ -23,14 +18,25 @@ use crate::{
         body::{BodyFrame, ReadBody, ResponseWriter},
         call::ProxyRequest,
     },
-    outbound::local_reply::OutboundRequestError,
+    outbound::{
+        local_reply::OutboundRequestError,
+        routing::{
+            context::RequestContext,
+            own_request::send_without_rules,
+            route::OutboundRoute,
+            route_action::{self, MatchedRule},
+            router::Router,
+            sanitize,
+            state::OutboundWorker,
+        },
+    },
     telemetry::ReporterSide,
 };
 
-/// Applies a Gateway's rule to a request and streams the response. Pass the result to `forward::finish_request`.
+/// Applies a rule that belongs to no service, and streams the response. Pass the result to `forward::finish_request`.
 /// `picked` gets the backend's route as soon as it is known.
 pub(crate) async fn forward_by_rule(
-    local: &Arc<OutboundWorker>,
+    dispatcher: Dispatcher<'_>,
     (rule, picked): (MatchedRule<'_>, &OnceLock<Arc<OutboundRoute>>),
     authority: Authority,
     call: &mut ProxyRequest,
@@ -38,10 +44,13 @@ pub(crate) async fn forward_by_rule(
     respond: &mut impl ResponseWriter,
     context: &mut RequestContext,
 ) -> Result<(), OutboundRequestError> {
-    let telemetry = &local.shared.telemetry;
+    let (local, telemetry) = (dispatcher.local, &dispatcher.local.shared.telemetry);
     sanitize::rewrite_for_forwarding(&mut call.head, authority)?;
     context.trace = telemetry.start_trace(&call.head.headers, ReporterSide::Client);
     let backend = route_action::apply_rule(local, None, rule, call, respond, context).await?;
+    if let Some(external) = backend.as_ref().and_then(|it| Some((it, it.external?))) {
+        return Box::pin(forward_to_external(dispatcher, external, call, body, respond, context)).await;
+    }
     // Without a backend, the rule has sent the response.
     let Some((backend, (slot, route))) = backend.as_ref().and_then(|it| Some((it, it.other_route.as_ref()?))) else {
         return Ok(());
@@ -50,7 +59,7 @@ pub(crate) async fn forward_by_rule(
     let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, &route.no_endpoint_edge);
     let arrival = context.arrival.filter(|_| !context.attempts.is_delayed);
     let waiting = arrival.map(track).unwrap_or_default();
-    let body = mirror::mirror_body(local, Some(backend.entry), call, body);
+    let body = mirror::mirror_body(dispatcher, Some(backend.entry), call, body);
     let router = Router {
         local,
         budget: &slot.budget,

@@ -4,26 +4,27 @@
 use std::{future::poll_fn, sync::Arc};
 
 use http::uri::Authority;
-use mesh::route::RouteDecision;
+use mesh::route::{ExternalTarget, RouteDecision};
 
-use super::{
-    context::RequestContext,
-    mirror, request_target,
-    route::{OutboundRoute, SharedRouteHandle},
-    route_action::{self, MatchedRule},
-    router::Router,
-    sanitize,
-    state::{OutboundState, OutboundWorker},
-    tunnel,
-};
+use super::{Dispatcher, mirror, tcp_proxy};
 use crate::{
     http::{
         body::{BodyFrame, ReadBody, ResponseWriter},
         call::{ProxyRequest, ResponseOutcome},
         exchange,
-        headers::{self, REQUEST_ID},
     },
-    outbound::local_reply::{self, OutboundError, OutboundRequestError},
+    outbound::{
+        local_reply::{self, OutboundError, OutboundRequestError},
+        routing::{
+            context::RequestContext,
+            request_target,
+            route::{OutboundRoute, SharedRouteHandle},
+            route_action::{self, MatchedRule, SelectedBackend},
+            router::Router,
+            sanitize,
+            state::OutboundState,
+        },
+    },
     telemetry::{AbortingPeer, CompletedRequest, ReporterSide, RequestArrival, ResponseSummary},
 };
 
@@ -35,7 +36,7 @@ pub(crate) struct ResolvedRoute {
 
 /// Forwards a request or a CONNECT tunnel and streams the response. Pass the result to [`finish_request`].
 pub(crate) async fn forward_to_service(
-    local: &Arc<OutboundWorker>,
+    dispatcher: Dispatcher<'_>,
     resolved: &ResolvedRoute,
     authority: Authority,
     call: &mut ProxyRequest,
@@ -43,19 +44,28 @@ pub(crate) async fn forward_to_service(
     respond: &mut impl ResponseWriter,
     context: &mut RequestContext,
 ) -> Result<(), OutboundRequestError> {
-    let ResolvedRoute { slot, route } = resolved;
+    let (ResolvedRoute { slot, route }, local) = (resolved, dispatcher.local);
     let rule = match_and_admit_request(&local.shared, resolved, authority, call, context)?;
     if call.is_tunnel() {
-        return Box::pin(tunnel::serve_service_connect(
-            local, route, rule, body, respond, context,
+        return Box::pin(tcp_proxy::serve_connect(
+            dispatcher, route, rule, body, respond, context,
         ))
         .await;
     }
     let mut backend = None;
     if let Some(rule) = rule {
         backend = route_action::apply_rule(local, Some(&route.target), rule, call, respond, context).await?;
-        if backend.is_none() {
-            return Ok(());
+        let Some(backend) = &backend else { return Ok(()) };
+        if let Some(to) = backend.external {
+            return Box::pin(forward_to_external(
+                dispatcher,
+                (backend, to),
+                call,
+                body,
+                respond,
+                context,
+            ))
+            .await;
         }
     }
     let (telemetry, edge) = (&local.shared.telemetry, &route.no_endpoint_edge);
@@ -65,7 +75,7 @@ pub(crate) async fn forward_to_service(
     let backend = backend.as_ref();
     let other_route = backend.and_then(|backend| backend.other_route.as_ref());
     let (slot, route) = other_route.map_or((slot, route), |(slot, route)| (slot, route));
-    let body = mirror::mirror_body(local, backend.map(|backend| backend.entry), call, body);
+    let body = mirror::mirror_body(dispatcher, backend.map(|backend| backend.entry), call, body);
     let router = Router {
         local,
         budget: &slot.budget,
@@ -79,6 +89,23 @@ pub(crate) async fn forward_to_service(
         context.reply_changes = Some(backend.reply_changes());
     }
     result
+}
+
+pub(super) async fn forward_to_external(
+    dispatcher: Dispatcher<'_>,
+    (backend, to): (&SelectedBackend<'_>, &ExternalTarget),
+    call: &mut ProxyRequest,
+    body: impl ReadBody,
+    respond: &mut impl ResponseWriter,
+    context: &mut RequestContext,
+) -> Result<(), OutboundRequestError> {
+    context.leave_mesh();
+    let body = mirror::mirror_body(dispatcher, Some(backend.entry), call, body);
+    let version = context.arrival.map(|it| it.version());
+    let result = dispatcher
+        .send_external(to, (Some(backend), version), call, body, respond)
+        .await;
+    result.inspect_err(|_| context.reply_changes = Some(backend.reply_changes()))
 }
 
 /// Finds the matching rule, prepares the request headers, starts the trace and charges the tenant's quota.
@@ -100,11 +127,7 @@ fn match_and_admit_request<'a>(
         RouteDecision::Nobody => return Err(OutboundError::no_matching_rule(route, authority.host())),
     };
     sanitize::prepare_request(call, authority, &route.target)?;
-    // An ID that the application set is kept.
-    if headers::find_header(&call.head.headers, &REQUEST_ID).is_none() {
-        let id = headers::format_request_id(fastrand::u128(..));
-        call.head.headers.insert(REQUEST_ID, id);
-    }
+    sanitize::ensure_request_id(&mut call.head.headers);
     context.trace = shared.telemetry.start_trace(&call.head.headers, ReporterSide::Client);
     shared.charge_tenant()?;
     slot.record_request();

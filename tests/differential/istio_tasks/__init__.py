@@ -1,0 +1,1 @@
+"""Reproduces the tasks of the Istio documentation with traffic. See docs/reference/istio-tasks.md."""

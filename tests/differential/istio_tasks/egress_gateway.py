@@ -1,0 +1,97 @@
+"""Istio's egress gateway, played by `isthmus ingress`: one VirtualService leads to the gateway and out of it."""
+
+from differential.istio_tasks.client import CLOSED, Request, expect_outcomes
+from differential.istio_tasks.egress import PARTNER_ENTRY, PLAIN, write_client_files
+from differential.istio_tasks.network import BANK, PARTNER, WIKI_WILDCARD, WIKIS
+from differential.istio_tasks.objects import (
+    EGRESS_LABELS,
+    HTTP_PORT,
+    HTTPS_PORT,
+    ISTHMUS,
+    NETWORKING,
+    ROOT,
+    SECURITY,
+    Json,
+    build_destination_rule,
+    build_object,
+    build_port,
+    build_port_tls,
+    build_server,
+    build_service_entry,
+    build_virtual_service,
+    route_to,
+)
+from differential.istio_tasks.site import Site
+from differential.mesh import HOST_ADDRESS
+
+GATEWAY_HOST = f"exit.{ROOT}.svc.cluster.local"
+PORTS = [{"name": "http", "port": 80, "protocol": "http"}, {"name": "tls", "port": 443, "protocol": "tcp"}]
+# An ingress registers no endpoint, so these stand for the gateway's Kubernetes Service.
+GATEWAY_SERVICE = [
+    build_object(NETWORKING, "WorkloadEntry", f"{ROOT}/exit", address=HOST_ADDRESS, labels={"app": "exit"}),
+    build_object(ISTHMUS, "ServiceSelector", f"{ROOT}/exit", selector={"app": "exit"}, accounts=[], ports=PORTS),
+]
+
+
+def route_through_gateway(site: Site, server: Json, onward: Json, **subset: object) -> None:
+    host, port = server["hosts"][0], server["port"]["number"]
+    is_passthrough = server.get("tls") == {"mode": "PASSTHROUGH"}
+    match = {"port": port, "sniHosts": [host]} if is_passthrough else {"port": port}
+    rules = [
+        {"match": [match | {"gateways": ["mesh"]}]} | route_to(GATEWAY_HOST, port, subset="outside"),
+        {"match": [match | {"gateways": ["exit"]}]} | onward,
+    ]
+    site.put(
+        *GATEWAY_SERVICE,
+        build_object(NETWORKING, "Gateway", "exit", selector=EGRESS_LABELS, servers=[server]),
+        build_destination_rule(GATEWAY_HOST, subsets=[{"name": "outside", **subset}]),
+        build_virtual_service(host, gateways=["mesh", "exit"], **{"tls" if is_passthrough else "http": rules}),
+    )
+
+
+def expect_through_gateway(site: Site, request: Request, server: str) -> None:
+    """Shows that the gateway is on the path by letting it deny everything for a while."""
+    selector = {"matchLabels": EGRESS_LABELS}
+    policy = build_object(SECURITY, "AuthorizationPolicy", f"{ROOT}/exit", selector=selector, action="DENY", rules=[{}])
+    site.put(policy)
+    expect_outcomes("the sidecar calls the gateway, which denies", (request, CLOSED if request.tls else 403))
+    site.delete(policy)
+    expect_outcomes("the gateway calls the external host", (request, server))
+
+
+def check_http(site: Site) -> None:
+    site.put(PARTNER_ENTRY)
+    route_through_gateway(site, build_server(80, "HTTP", PARTNER), route_to(PARTNER, 80))
+    expect_through_gateway(site, PLAIN, "partner")
+
+
+def check_https(site: Site) -> None:
+    site.put(build_service_entry(PARTNER, build_port(443, "TLS"), resolution="DNS"))
+    route_through_gateway(site, build_server(443, "TLS", PARTNER, mode="PASSTHROUGH"), route_to(PARTNER, 443))
+    expect_through_gateway(site, Request(f"https://{PARTNER}", tls=site.tls), "partner-tls")
+
+
+def check_wildcard(site: Site) -> None:
+    """Only the gateway's destination has a ServiceEntry."""
+    site.put(build_service_entry(WIKIS[-1], HTTPS_PORT, resolution="DNS"))
+    route_through_gateway(site, build_server(443, "HTTPS", WIKI_WILDCARD, mode="PASSTHROUGH"), route_to(WIKIS[-1], 443))
+    expect_through_gateway(site, Request(f"https://{WIKIS[0]}", tls=site.tls), "partner-tls")
+
+
+def check_tls_origination(site: Site) -> None:
+    site.put(PARTNER_ENTRY, build_destination_rule(PARTNER, trafficPolicy=build_port_tls(443, mode="SIMPLE")))
+    route_through_gateway(site, build_server(80, "HTTP", PARTNER), route_to(PARTNER, 443))
+    expect_through_gateway(site, PLAIN, "partner-tls")
+    policy = build_port_tls(443, **write_client_files(site))
+    rule = build_object(NETWORKING, "DestinationRule", f"{ROOT}/bank", host=BANK, trafficPolicy=policy)
+    site.put(build_service_entry(BANK, HTTP_PORT, HTTPS_PORT, resolution="DNS"), rule)
+    route_through_gateway(site, build_server(80, "HTTP", BANK), route_to(BANK, 443))
+    expect_through_gateway(site, Request(f"http://{BANK}"), "bank")
+
+
+def check_istio_mutual(site: Site) -> None:
+    site.put(PARTNER_ENTRY, build_destination_rule(PARTNER, trafficPolicy=build_port_tls(443, mode="SIMPLE")))
+    server = build_server(80, "HTTPS", PARTNER, mode="ISTIO_MUTUAL")
+    policy = build_port_tls(80, mode="ISTIO_MUTUAL", sni=PARTNER)
+    route_through_gateway(site, server, route_to(PARTNER, 443), trafficPolicy=policy)
+    expect_through_gateway(site, PLAIN, "partner-tls")

@@ -1,0 +1,143 @@
+"""Traffic from clients outside the mesh."""
+
+import ssl
+
+from differential.checks import eventually
+from differential.edge.certificates import Authority
+from differential.istio_tasks.client import CLOSED, Request, expect_outcomes
+from differential.istio_tasks.entrances import open_istio_entrance
+from differential.istio_tasks.network import dial_from_outside
+from differential.istio_tasks.objects import (
+    CATALOG_SERVICE,
+    LEDGER_SELECTOR,
+    NETWORKING,
+    PUBLIC,
+    ROOT,
+    SECURITY,
+    Json,
+    build_gateway,
+    build_istio_gateway,
+    build_object,
+    build_port,
+    build_route,
+    build_server,
+    build_virtual_service,
+    forward_to,
+    route_to,
+)
+from differential.istio_tasks.site import CATALOG, LEDGER, LEDGER_PORT, LEDGER_SIDECAR_PORT, SHOP, Site
+from differential.mesh import HOST_ADDRESS, allocate_port
+
+BLOG = "blog.shop.example"
+MATCH_ORDERS = {"matches": [{"path": {"type": "PathPrefix", "value": "/orders"}}]}
+
+
+def visit(port: int, path: str = "/", host: str = SHOP, tls: ssl.SSLContext | None = None) -> Request:
+    return Request(f"{'https' if tls else 'http'}://{host}:{port}{path}", dial=dial_from_outside, tls=tls)
+
+
+def expect_only_orders(port: int) -> None:
+    routed, other_path, other_host = visit(port, "/orders/7"), visit(port, "/admin"), visit(port, "/orders/7", BLOG)
+    expect_outcomes("one host and prefix", (routed, "ledger"), (other_path, 404), (other_host, 404))
+
+
+def expect_mutual_tls(site: Site, port: int) -> None:
+    client = site.write_secret("outside/client", "client.example")
+    known, anonymous = visit(port, tls=site.build_tls(client)), visit(port, tls=site.tls)
+    expect_outcomes("with and without a client certificate", (known, "ledger"), (anonymous, CLOSED))
+
+
+def serve_mutual_tls(site: Site, port: int) -> None:
+    site.write_secret(f"{ROOT}/mutual", SHOP)
+    gateway = build_istio_gateway(build_server(port, "HTTPS", SHOP, mode="MUTUAL", credentialName="mutual"))
+    site.put(gateway, build_virtual_service(SHOP, gateways=["front"], http=[route_to("ledger", 80)]))
+
+
+def serve_https_listener(site: Site, **tls: object) -> int:
+    port = allocate_port()
+    site.write_secret("shop/listener", SHOP)
+    tls |= {"mode": "Terminate", "certificateRefs": [{"name": "listener"}]}
+    allowed = {"namespaces": {"from": "Selector", "selector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}}}
+    gateway = build_gateway(port, "HTTPS", hostname=SHOP, tls=tls, allowedRoutes=allowed)
+    site.put(gateway, build_route(PUBLIC, forward_to("ledger"), hostnames=[SHOP]))
+    return port
+
+
+def check_ingress_gateways(site: Site) -> None:
+    port = allocate_port()
+    rule = {"match": [{"uri": {"prefix": "/refunds"}}, {"uri": {"prefix": "/orders"}}]} | route_to("ledger", 80)
+    site.put(build_istio_gateway(build_server(port, "HTTP", SHOP)))
+    site.put(build_virtual_service(SHOP, gateways=["front"], http=[rule]))
+    expect_only_orders(port)
+    open_istio_entrance(site, rule, port=port)
+    expect_outcomes("any host", (visit(port, "/orders", HOST_ADDRESS), "ledger"))
+
+
+def check_gateway_api(site: Site) -> None:
+    port = allocate_port()
+    modifier = {"type": "RequestHeaderModifier", "requestHeaderModifier": {"add": [{"name": "x-lane", "value": "7"}]}}
+    rule = MATCH_ORDERS | forward_to("ledger") | {"filters": [modifier]}
+    gateway = build_gateway(port, "HTTP", hostname="*.shop.example", allowedRoutes={"namespaces": {"from": "All"}})
+    site.put(gateway, build_route(PUBLIC, rule, hostnames=[SHOP]), build_route(CATALOG_SERVICE, rule))
+    expect_only_orders(port)
+    eventually("the header from the ingress", lambda: visit(port, "/orders").fetch_forwarded_header("x-lane"), "7")
+    eventually("the header in the mesh", lambda: Request(f"{CATALOG}/orders").fetch_forwarded_header("x-lane"), "7")
+
+
+def check_secure_gateways(site: Site) -> None:
+    port, services = allocate_port(), {SHOP: "ledger", BLOG: "catalog-new"}
+    for host, service in services.items():
+        site.write_secret(f"{ROOT}/{service}", host)
+        site.put(build_virtual_service(host, gateways=["front"], http=[route_to(service, 80)]))
+    servers = [build_server(port, "HTTPS", host, mode="SIMPLE", credentialName=services[host]) for host in services]
+    site.put(build_istio_gateway(*servers))
+    shop = visit(port, tls=site.tls)
+    expect_outcomes("two hosts", (shop, "ledger"), (visit(port, host=BLOG, tls=site.tls), "new"))
+    successor = Authority(site.directory / "successor.pem")
+    site.write_secret(f"{ROOT}/ledger", SHOP, authority=successor)
+    renewed = visit(port, tls=ssl.create_default_context(cafile=successor.file))
+    expect_outcomes("a replaced Secret", (renewed, "ledger"), (shop, CLOSED))
+    serve_mutual_tls(site, port)
+    expect_mutual_tls(site, port)
+    expect_outcomes("Gateway API", (visit(serve_https_listener(site), tls=site.tls), "ledger"))
+
+
+def check_terminate_mode(site: Site) -> None:
+    port = serve_https_listener(site, options={"gateway.istio.io/tls-terminate-mode": "MUTUAL"})
+    expect_mutual_tls(site, port)
+
+
+def check_sni_passthrough(site: Site) -> None:
+    istio, gateway_api = allocate_port(), allocate_port()
+    rule = {"match": [{"port": istio, "sniHosts": [SHOP]}]} | route_to("ledger", 443)
+    site.put(
+        build_istio_gateway(build_server(istio, "HTTPS", SHOP, mode="PASSTHROUGH")),
+        build_virtual_service(SHOP, gateways=["front"], tls=[rule]),
+        build_gateway(gateway_api, "TLS", hostname=SHOP, tls={"mode": "Passthrough"}),
+        build_route(PUBLIC, forward_to("ledger", 443), kind="TLSRoute", hostnames=[SHOP]),
+    )
+    expect_outcomes("both Gateways", *[(visit(port, tls=site.tls), "ledger-tls") for port in (istio, gateway_api)])
+
+
+def check_kubernetes_ingress(site: Site) -> None:
+    path = {"path": "/orders", "pathType": "Prefix", "backend": {"service": {"name": "ledger", "port": {"number": 80}}}}
+    rules = [{"host": SHOP, "http": {"paths": [path]}}]
+    site.put(build_object("networking.k8s.io/v1", "Ingress", "orders", ingressClassName="istio", rules=rules))
+    expect_only_orders(80)
+
+
+def check_sidecar_tls_termination(site: Site) -> None:
+    pair, port = site.write_secret("shop/sidecar", SHOP), LEDGER_SIDECAR_PORT
+    files = {"serverCertificate": pair.certificate, "privateKey": pair.key, "caCertificates": site.authority.file}
+    tls = {"mode": "MUTUAL"} | {name: str(file) for name, file in files.items()}
+    ports: list[Json] = [{"port": build_port(port, "HTTPS"), "tls": tls}, {"port": build_port(LEDGER_PORT, "HTTP")}]
+    listeners = [it | {"defaultEndpoint": f"0.0.0.0:{LEDGER_PORT}"} for it in ports]
+    modes = {"mtls": {"mode": "STRICT"}, "portLevelMtls": {port: {"mode": "DISABLE"}}}
+    site.put(
+        build_object(SECURITY, "PeerAuthentication", "ledger", selector=LEDGER_SELECTOR, **modes),
+        build_object(
+            NETWORKING, "Sidecar", "ledger", workloadSelector={"labels": {"app": "ledger"}}, ingress=listeners
+        ),
+    )
+    expect_mutual_tls(site, port)
+    expect_outcomes("a client in the mesh", (Request(LEDGER), "ledger"))
