@@ -88,6 +88,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.btree_map(["."]);
     config.extern_path(".isthmus.admin.v1.TenantRow", "crate::admin::v1::TenantRow");
     configure_json(&mut config);
+    for message in ["ApplyChangeRequest", "ApplyChangeReply", "ApplySetChange"] {
+        config.type_attribute(format!(".isthmus.admin.v1.{message}"), "#[doc(hidden)]");
+    }
     let has_grpc = env::var_os("CARGO_FEATURE_GRPC").is_some();
     let packages: BTreeSet<_> = files.file.iter().map(|file| file.package().to_owned()).collect();
     tonic_prost_build::configure()

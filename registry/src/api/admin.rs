@@ -102,7 +102,9 @@ impl AdminHandler {
             // Other nodes forward requests that were checked, with additions.
             _ if self.who == CallerRole::Registry => return Ok(()),
             // Their lists have higher limits.
-            "Apply" | "PutTenant" | "PutImportPolicy" | "SetAccount" | "SetDirectEndpoints" => return Ok(()),
+            "Apply" | "ApplyChange" | "PutTenant" | "PutImportPolicy" | "SetAccount" | "SetDirectEndpoints" => {
+                return Ok(());
+            }
             "AddTrustDomain" | "ImportAuthority" => limits::ADMIN_CERTIFICATES_SIZE,
             _ => limits::ADMIN_ARGUMENTS_SIZE,
         };

@@ -236,6 +236,9 @@ macro_rules! with_grpc_methods {
                     fn get_revocation_gaps(pb::RevocationGapsRequest) -> pb::RevocationGapList;
                 "Apply" [Operator] "import policies and OpenID Connect need the role administer"
                     fn apply(pb::ApplyRequest) -> pb::ApplyReply, tenant "objects that affect only itself";
+                "ApplyChange" [Operator] "as for Apply"
+                    fn apply_change(pb::ApplyChangeRequest) -> pb::ApplyChangeReply,
+                    tenant "as for Apply, and its own apply sets";
                 "ListObjects" [Reader] fn list_objects(pb::ListObjectsRequest) -> pb::ObjectList,
                     tenant "its objects, and region-wide policies";
                 "GetTraffic" [Reader Registry] fn get_traffic(pb::TrafficRequest) -> pb::TrafficReply,

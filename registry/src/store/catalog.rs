@@ -62,6 +62,7 @@ pub(crate) use history::HistoryRecord;
 pub use history::{HistoryChange, RestoreStage};
 pub use lease::{GatewayLease, LeaseHolderId, WorkloadLease, WorkloadService};
 pub use level::*;
+pub(crate) use object::APPLY_SET_KIND;
 pub use object::{OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory};
 pub use publish::{CatalogPublisher, NoopPublisher, PublishedEntry};
 use query::SELECTOR;

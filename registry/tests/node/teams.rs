@@ -107,6 +107,10 @@ fn list_rows() -> Vec<MethodRow> {
         Named apply(team => admin::ApplyRequest, removed: vec![name_object("ServiceLevelObjective", team.name)])
         Named apply(team => admin::ApplyRequest, objects: vec![team.objective()], dry_run: true)
         Named apply(team => admin::ApplyRequest, objects: vec![team.objective()])
+        Named apply_change(team => admin::ApplyChangeRequest,
+            change: Some(admin::ApplyRequest { objects: vec![team.objective()], ..Default::default() }))
+        Named apply_change(team => admin::ApplyChangeRequest,
+            set: Some(admin::ApplySetChange { name: format!("{}/a", team.name), rollback: true, ..Default::default() }))
         Named set_maintenance(team => admin::SetMaintenanceRequest, id: format!("{}-pay", team.name))
         Named remove_service(team => admin::RemoveServiceRequest, service: format!("retired.{}", team.name))
     }

@@ -1,18 +1,18 @@
 //! Applies and deletes configuration objects atomically, with the same validation as `isthmus lint`.
 
 mod calls;
+mod commit;
 mod delegates;
 mod effects;
 pub(crate) mod expiry;
 mod gateways;
+mod inventory;
 mod list;
 mod records;
+mod risks;
+mod sets;
 
-use std::{
-    cell::LazyCell,
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 
 use mesh::{
     edge::GatewayReviewer,
@@ -23,15 +23,11 @@ use mesh::{
         self, FieldFinding, FindingSeverity, ObjectKind, Spec,
         access::{DenyBypass, FailoverDenial, WorkloadIndex},
     },
-    traffic::TrafficEdge,
 };
 use proto::admin::v1 as pb;
 use serde_json::Value;
 
-use self::{
-    effects::ChangePreview,
-    gateways::{find_earlier_istio_gateway, list_replaced_gateways},
-};
+use self::{effects::ChangePreview, gateways::find_earlier_istio_gateway};
 use super::{AdminHandler, CatalogReadResult, ingresses, lookup, status::policies};
 use crate::{
     error::check_parsed_field,
@@ -43,8 +39,6 @@ use crate::{
     },
 };
 
-/// How far back a dry run looks for affected callers.
-const HOUR_MS: u64 = 3_600_000;
 /// Skip name suggestions if a request removes more objects than this, because each suggestion scans all names.
 const SUGGESTIONS_MAX: usize = 20;
 
@@ -61,71 +55,6 @@ struct ApplyStep {
 }
 
 impl AdminHandler {
-    pub(crate) async fn apply(&self, request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
-        let (CatalogReadResult { state, position }, context) = (self.read_catalog(None).await?, &self.context);
-        let operator = self.tenant_operator.as_ref();
-        let scope = operator
-            .map(|it| self.tenant_scope(Arc::clone(&state), it))
-            .transpose()?;
-        if let Some(scope) = &scope {
-            scope.check_apply(&request)?;
-        }
-        let mut steps = self.plan_apply(&state, &request)?;
-        let preview = ChangePreview::new(
-            &context.config.region,
-            &context.views.load(),
-            &state,
-            &steps,
-            context.now(),
-        );
-        cross_validate_objects(
-            &preview,
-            &state,
-            &mut steps,
-            legacy_gaps::legacy_proxy_warning(context).as_deref(),
-        );
-        self.warn_about_older_proxies(&preview, &mut steps);
-        preview.warn_about_lifted_guardrails(&mut steps);
-        let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
-        // First, because the request may also have a Gateway of the Gateway API with that ID.
-        let replaced = list_replaced_gateways(&state, &steps).into_iter();
-        let mut commands: Vec<_> = replaced.map(|id| self.object_command(id, None, Vec::new())).collect();
-        let planned = steps
-            .iter_mut()
-            .flat_map(|step| [step.command.take(), step.expiry_command.take()]);
-        commands.extend(planned.flatten());
-        delegates::export_together(&preview, &state, self.operator.to_string(), &mut commands);
-        if let Some(scope) = &scope {
-            scope.add_preconditions(&mut commands);
-        }
-        let position = if is_refused || commands.is_empty() {
-            Some(position)
-        } else if request.dry_run {
-            dry_run_command(&state, CatalogCommand::Together(commands), context.now())?;
-            Some(position)
-        } else {
-            self.commit(CatalogCommand::Together(commands)).await?.position
-        };
-        let mut outcomes: Vec<_> = steps.into_iter().map(|step| step.outcome).collect();
-        if !request.dry_run {
-            for outcome in &mut outcomes {
-                (outcome.before, outcome.after) = (String::new(), String::new());
-            }
-        }
-        let mut reply = pb::ApplyReply {
-            position,
-            outcomes,
-            ..pb::ApplyReply::default()
-        };
-        if request.dry_run && !is_refused {
-            reply.effects = preview.routing_effects();
-            if preview.affects_access() {
-                self.report_denied_callers(&preview, &mut reply).await?;
-            }
-        }
-        Ok(reply)
-    }
-
     /// Warns about the FailoverPolicies and guardrails that connected proxies cannot enforce.
     fn warn_about_older_proxies(&self, preview: &ChangePreview, steps: &mut [ApplyStep]) {
         let failover = legacy_gaps::failover_policy_warning(&self.context);
@@ -188,29 +117,6 @@ impl AdminHandler {
             step.reject("", &text);
         }
         Ok(steps)
-    }
-
-    /// Adds to `reply` the callers of the last hour that the change would deny.
-    async fn report_denied_callers(&self, preview: &ChangePreview, reply: &mut pb::ApplyReply) -> ApiResult<()> {
-        let query = pb::TrafficRequest {
-            within_ms: HOUR_MS,
-            whole_region: true,
-            visitors: true,
-            ..pb::TrafficRequest::default()
-        };
-        let response = self.get_traffic(query).await?;
-        let mut requests: BTreeMap<TrafficEdge, u64> = BTreeMap::new();
-        let nodes = || std::iter::once(&response).chain(&response.nodes);
-        for message in nodes().flat_map(|node| &node.traffic) {
-            // Skip entries from a newer node that this version cannot decode.
-            if let Ok((edge, counts)) = TrafficEdge::from_proto(message) {
-                *requests.entry(edge).or_default() += counts.requests();
-            }
-        }
-        reply.cut_off = preview.denied_callers(&requests, &self.context.trust_domain);
-        reply.counted_ms = nodes().map(|node| node.over_ms).min().unwrap_or(0).max(1);
-        reply.unanswered.clone_from(&response.unanswered);
-        Ok(())
     }
 
     fn plan_put(&self, state: &CatalogState, body: &Value) -> ApplyStep {
@@ -462,7 +368,7 @@ fn finding_to_proto(finding: FieldFinding) -> pb::ObjectFinding {
 mod tests {
     use mesh::rules::gateway::ISTIO_GATEWAY_KIND;
 
-    use super::*;
+    use super::{gateways::list_replaced_gateways, *};
     use crate::store::catalog::testing::{TestCatalog, build_tenant, parse_id};
 
     #[test]

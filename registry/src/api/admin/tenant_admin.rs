@@ -158,6 +158,13 @@ impl TenantMethods for TenantAdmin {
         Ok(reply)
     }
 
+    async fn apply_change(&self, mut request: pb::ApplyChangeRequest) -> ApiResult<pb::ApplyChangeReply> {
+        request.change.get_or_insert_default().exact_kinds = true;
+        let mut reply = self.handler.apply_change(request).await?;
+        self.scope.filter_change_reply(&mut reply);
+        Ok(reply)
+    }
+
     async fn list_objects(&self, request: pb::ListObjectsRequest) -> ApiResult<pb::ObjectList> {
         if !ROOT_NAMESPACES.contains(&request.namespace.as_str()) {
             self.scope.check_namespace_filter(&request.namespace)?;

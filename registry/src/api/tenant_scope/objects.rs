@@ -274,6 +274,11 @@ impl TenantScope {
         }
     }
 
+    pub(crate) fn filter_change_reply(&self, reply: &mut pb::ApplyChangeReply) {
+        self.filter_apply_reply(reply.result.get_or_insert_default());
+        reply.risks.iter_mut().for_each(|line| self.redact(line));
+    }
+
     pub(crate) fn filter_apply_reply(&self, reply: &mut pb::ApplyReply) {
         for finding in reply.outcomes.iter_mut().flat_map(|outcome| &mut outcome.findings) {
             self.redact(&mut finding.text);

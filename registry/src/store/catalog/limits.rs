@@ -69,7 +69,7 @@ impl CatalogState {
 
     /// The size of all current objects of a region.
     pub(super) fn object_bytes(&self, region: &RegionId) -> usize {
-        let histories = self.object_histories().filter(|(id, _)| id.region() == region);
+        let histories = self.objects.iter().filter(|(id, _)| id.region() == region);
         histories.map(|(_, history)| history.body_bytes()).sum()
     }
 }

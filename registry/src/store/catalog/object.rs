@@ -12,6 +12,8 @@ use crate::store::codec::encoded_len;
 pub const OBJECTS_MAX: usize = 50_000;
 /// The same limit below feature level 9.
 pub(super) const UPGRADE_OBJECTS_MAX: usize = 10_000;
+/// The kind under which apply sets are stored. Subscribers, peers and object lists never get it.
+pub(crate) const APPLY_SET_KIND: &str = "ApplySet";
 /// Generations kept per object; the oldest is dropped first.
 const GENERATIONS_MAX: usize = 10;
 

@@ -12,8 +12,8 @@ use mesh::{
 use serde_json::Value;
 
 use super::{
-    ACCOUNTS_LEVEL, AccountGrant, CatalogState, DirectSetKey, DrillRunRecord, ObjectHistory, PUBLIC_DNS_LEVEL,
-    WorkloadAccount, WorkloadLease, WorkloadLeaseRecord, drill_run::RUNNING_DRILLS_MAX,
+    ACCOUNTS_LEVEL, APPLY_SET_KIND, AccountGrant, CatalogState, DirectSetKey, DrillRunRecord, ObjectHistory,
+    PUBLIC_DNS_LEVEL, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord, drill_run::RUNNING_DRILLS_MAX,
 };
 
 /// The object kind that selects the workloads serving a service.
@@ -126,7 +126,7 @@ impl CatalogState {
 
     /// Objects with their generations, removed ones included.
     pub fn object_histories(&self) -> impl Iterator<Item = (&ObjectId, &Arc<ObjectHistory>)> {
-        self.objects.iter()
+        self.objects.iter().filter(|(id, _)| id.kind() != APPLY_SET_KIND)
     }
 
     #[must_use]
@@ -163,7 +163,7 @@ impl CatalogState {
 
     /// All objects that have not been removed.
     pub fn objects(&self) -> impl Iterator<Item = ConfigObject> + '_ {
-        self.objects.iter().filter_map(|(id, hold)| hold.object(id))
+        self.object_histories().filter_map(|(id, hold)| hold.object(id))
     }
 
     /// The endpoints of one set, in order of ID.

@@ -15,7 +15,7 @@ use mesh::{
     rules::{ParsedObject, drill_effect},
 };
 
-use super::{CatalogState, parse_drill_effect};
+use super::{APPLY_SET_KIND, CatalogState, parse_drill_effect};
 
 impl CatalogState {
     /// The resource under `key`, as local subscribers see it.
@@ -38,6 +38,7 @@ impl CatalogState {
                 CatalogResource::Region(self.local_region_status()?)
             }
             ResourceKey::Region(region) => CatalogResource::Region(RegionStatus::clone(self.regions.get(region)?)),
+            ResourceKey::Object(id) if id.kind() == APPLY_SET_KIND => return None,
             ResourceKey::Object(id) => CatalogResource::Object(self.objects.get(id)?.object(id)?),
             ResourceKey::Revocation(id) => self.revocation(id).map(|_| CatalogResource::Revocation(id.clone()))?,
         })

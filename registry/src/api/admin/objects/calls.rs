@@ -200,7 +200,7 @@ impl ChangePreview {
     }
 
     /// The local endpoints of `version`, or all local endpoints if that version has none.
-    fn local_endpoints(&self, service: &ServiceName, version: Option<&str>) -> Vec<&Endpoint> {
+    pub(super) fn local_endpoints(&self, service: &ServiceName, version: Option<&str>) -> Vec<&Endpoint> {
         let entry = self.after.service(service).map(|(_, entry)| entry);
         let all = entry.into_iter().flat_map(|entry| entry.endpoints.values());
         let own = all.filter(|endpoint| Some(&endpoint.locality.region) == self.after.region());
@@ -276,6 +276,18 @@ mod tests {
         rows.iter()
             .map(|row| format!("{} {} {}", row.caller, row.verdict, row.requests))
             .collect()
+    }
+
+    #[test]
+    fn removing_the_last_allow_opens_a_service() {
+        let added = preview_with_policy("AuthorizationPolicy", &json!({}));
+        assert!(added.list_opened_services().is_empty());
+        let removed = ChangePreview {
+            before: added.after,
+            after: added.before,
+            changed: added.changed,
+        };
+        assert_eq!(removed.list_opened_services().len(), 1);
     }
 
     const FOREIGN: &str = "spiffe://us.test/ns/shop/sa/web";

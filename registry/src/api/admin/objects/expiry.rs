@@ -169,7 +169,7 @@ fn without_expiry(text: &str) -> Option<String> {
     Some(object.to_string())
 }
 
-fn compute_digest(text: &str) -> String {
+pub(super) fn compute_digest(text: &str) -> String {
     Sha256::digest(text)
         .iter()
         .take(16)

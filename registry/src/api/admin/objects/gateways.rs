@@ -13,15 +13,15 @@ use serde_json::Value;
 use super::{ApplyStep, extract_object_name, ingresses};
 use crate::store::catalog::CatalogState;
 
-fn parse_body(text: &str) -> Value {
+pub(super) fn parse_body(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_default()
 }
 
-fn is_from_controller(body: &Value) -> bool {
+pub(super) fn is_from_controller(body: &Value) -> bool {
     body["metadata"]["labels"]["isthmus.dev/managed-by"] == "controller"
 }
 
-fn build_id(kind: &str, name: &pb::ObjectName, region: &RegionId) -> Option<ObjectId> {
+pub(super) fn build_id(kind: &str, name: &pb::ObjectName, region: &RegionId) -> Option<ObjectId> {
     ObjectId::new(kind, name.namespace.parse().ok()?, &name.name, region.clone()).ok()
 }
 

@@ -1,0 +1,132 @@
+//! Finds the routes that a change breaks, and the workloads that it opens to all callers. Deterministic, no I/O.
+
+use std::collections::BTreeSet;
+
+use mesh::{
+    model::{Labels, ServiceName, View},
+    route::{ClientAttributes, find_subset},
+    rules::{
+        ParsedObject, RouteBackend, Spec, TrafficKind,
+        access::{PolicyAction, PolicyWorkload, find_workload_objects, group_by_workload},
+    },
+};
+
+use super::effects::ChangePreview;
+
+/// A route with a backend that cannot serve requests.
+pub(super) struct BrokenRoute {
+    pub(super) text: String,
+    /// The services under which its requests are counted. `None` for TCP, which is not counted.
+    pub(super) counted_as: Option<BTreeSet<ServiceName>>,
+}
+
+impl ChangePreview {
+    /// Describes each service with a workload that loses its last ALLOW policy.
+    pub(super) fn list_opened_services(&self) -> Vec<String> {
+        let mut replaced = self.changed.iter().filter_map(|id| self.before.object(id));
+        if !replaced.any(|it| is_allow(it)) {
+            return Vec::new();
+        }
+        let mut texts = Vec::new();
+        for (name, _) in self.after.services() {
+            let groups = group_by_workload(self.local_endpoints(name, None), |it| PolicyWorkload::from_endpoint(it));
+            if groups
+                .iter()
+                .any(|(it, _)| has_allow(&self.before, it) && !has_allow(&self.after, it))
+            {
+                let fix = "to keep it closed, add an ALLOW without rules";
+                texts.push(format!(
+                    "{name} loses its last ALLOW policy, which opens it to all callers; {fix}"
+                ));
+            }
+        }
+        texts
+    }
+
+    /// Checks all routes, because removing a DestinationRule breaks routes that did not change.
+    pub(super) fn list_broken_routes(&self) -> Vec<BrokenRoute> {
+        let mut broken = Vec::new();
+        for parsed in self.after.objects() {
+            let id = &parsed.object.id;
+            for (traffic, problem) in list_backend_problems(&self.after, parsed) {
+                let earlier = self.before.object(id).map(|it| list_backend_problems(&self.before, it));
+                if earlier.unwrap_or_default().iter().any(|(_, it)| *it == problem) {
+                    continue;
+                }
+                let hosts = parsed.rule.services();
+                let mut services: BTreeSet<ServiceName> = hosts.iter().copied().cloned().collect();
+                services.extend(list_destinations(parsed));
+                if let Some(earlier) = self.before.object(id) {
+                    services.extend(list_destinations(earlier));
+                }
+                for entry in hosts.iter().filter_map(|host| Some(self.before.service(host)?.1)) {
+                    services.extend(entry.rulings.values().flat_map(|it| list_destinations(it)));
+                }
+                if services.iter().any(|it| self.before.service(it).is_some()) {
+                    broken.push(BrokenRoute {
+                        text: format!("{id} routes to {problem}"),
+                        counted_as: (traffic == TrafficKind::Http).then_some(services),
+                    });
+                }
+            }
+        }
+        broken
+    }
+}
+
+fn is_allow(parsed: &ParsedObject) -> bool {
+    matches!(&parsed.rule, Spec::Policy(policy) if policy.action == PolicyAction::Allow && !policy.is_dry)
+}
+
+fn has_allow(view: &View, workload: &PolicyWorkload) -> bool {
+    find_workload_objects(view, workload).any(|it| is_allow(it))
+}
+
+fn list_backends(parsed: &ParsedObject) -> Vec<(TrafficKind, &RouteBackend)> {
+    let Spec::Routes(routes) = &parsed.rule else {
+        return Vec::new();
+    };
+    let rules = routes.rules.iter();
+    let all = rules.flat_map(|rule| rule.action.backends().iter().map(move |it| (rule.traffic, it)));
+    all.filter(|(_, it)| it.weight > 0).collect()
+}
+
+fn list_destinations(parsed: &ParsedObject) -> Vec<ServiceName> {
+    let backends = list_backends(parsed).into_iter();
+    backends.filter_map(|(_, it)| it.to.host.service().cloned()).collect()
+}
+
+fn list_backend_problems(view: &View, parsed: &ParsedObject) -> Vec<(TrafficKind, String)> {
+    let client = ClientAttributes {
+        namespace: Some(parsed.object.id.namespace().clone()),
+        labels: Labels::default(),
+    };
+    let backends = list_backends(parsed).into_iter();
+    backends
+        .filter_map(|(traffic, it)| Some((traffic, describe_problem(view, it, &client)?)))
+        .collect()
+}
+
+fn describe_problem(view: &View, backend: &RouteBackend, client: &ClientAttributes) -> Option<String> {
+    if is_backend_missing(view, backend) {
+        return Some(format!("service {}, which is not registered", backend.to.host));
+    }
+    let (service, name) = (backend.to.host.service()?, backend.to.subset.as_deref()?);
+    let (_, entry) = view.service(service)?;
+    let problem = match find_subset(entry, view.region(), service, client, name) {
+        None => "no DestinationRule defines",
+        Some(subset) if entry.endpoints.values().any(|it| it.labels.has_all(&subset.labels)) => return None,
+        Some(_) => "has no endpoints",
+    };
+    Some(format!("subset {name} of {service}, which {problem}"))
+}
+
+/// Whether the backend names a service that is neither registered nor a ServiceEntry's host.
+fn is_backend_missing(view: &View, backend: &RouteBackend) -> bool {
+    let Some(service) = backend.to.host.service().filter(|it| view.service(it).is_none()) else {
+        return false;
+    };
+    let name = service.to_string();
+    let mut rules = view.objects().map(|parsed| &parsed.rule);
+    !rules.any(|rule| matches!(rule, Spec::Outside(entry) if entry.hosts.iter().any(|host| **host == *name)))
+}
