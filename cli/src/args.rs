@@ -22,7 +22,9 @@ pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};
 pub(crate) use login::LoginArgs;
 pub(crate) use migrate::MigrateArgs;
-pub(crate) use objects::{ApplyArgs, DeleteArgs, GetArgs, LintArgs, ObjectArgs, ObjectFileArgs, RollbackArgs};
+pub(crate) use objects::{
+    ApplyArgs, ApplyTargetArgs, DeleteArgs, DiffArgs, GetArgs, LintArgs, ObjectArgs, RollbackArgs,
+};
 pub(crate) use operator::{
     AccountsCommand, CaCommand, EndpointsArgs, EndpointsCommand, ExportArgs, OperatorsCommand, PeerCommand,
     ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs, UnexportArgs, WhyArgs,
@@ -247,7 +249,7 @@ pub(crate) enum CliCommand {
     /// Create or update rules and other objects from files, atomically
     Apply(ApplyArgs),
     /// Show what `apply` would change in the objects
-    Diff(ObjectFileArgs),
+    Diff(DiffArgs),
     /// List objects, or show one with `-o yaml`
     Get(GetArgs),
     /// Show an object with its status, warnings and history
@@ -260,7 +262,7 @@ pub(crate) enum CliCommand {
     Migrate(MigrateArgs),
     /// Show who changed an object, when, and how
     History(ObjectArgs),
-    /// Restore an earlier version of an object, even if it was deleted
+    /// Restore an earlier version of an object, even if it was deleted, or undo the last apply of a set
     Rollback(RollbackArgs),
     /// Resolve a name as DNS does, and show the endpoints in the order in which a proxy tries them
     Resolve(ResolveArgs),

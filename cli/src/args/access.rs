@@ -31,7 +31,7 @@ pub(crate) enum AccessCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct OtherRegionArgs {
-    /// Also report on these regions of this machine, and show where the policies differ
+    /// Also include these regions of this machine
     #[arg(long, value_name = "REGION", value_delimiter = ',')]
     also_in: Vec<String>,
     /// Like --also-in, for kubectl contexts

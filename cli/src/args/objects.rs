@@ -4,6 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 
+use super::access::OtherRegionArgs;
+
 /// The files to read objects from.
 #[derive(Debug, Args)]
 pub(crate) struct ObjectFileArgs {
@@ -15,12 +17,41 @@ pub(crate) struct ObjectFileArgs {
     pub(crate) namespace: Option<String>,
 }
 
+/// The apply set and the regions that should match the files.
+#[derive(Debug, Args)]
+pub(crate) struct ApplyTargetArgs {
+    /// The apply set that owns these objects
+    #[arg(long, value_name = "NAME")]
+    pub(crate) applyset: Option<String>,
+    /// Remove the set's objects that are no longer in the files
+    #[arg(long, requires = "applyset")]
+    pub(crate) prune: bool,
+    #[command(flatten)]
+    pub(crate) others: OtherRegionArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DiffArgs {
+    #[command(flatten)]
+    pub(crate) from: ObjectFileArgs,
+    #[command(flatten)]
+    pub(crate) target: ApplyTargetArgs,
+    /// Exit with 1 if there are differences
+    #[arg(long)]
+    pub(crate) exit_code: bool,
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
     pub(crate) from: ObjectFileArgs,
+    #[command(flatten)]
+    pub(crate) target: ApplyTargetArgs,
+    /// Refuse the change if requests of the last hour would fail, or if a workload loses its last ALLOW policy
+    #[arg(long)]
+    pub(crate) check: bool,
     /// Undo the change after this long: restore the previous version of each object, or delete a new one
-    #[arg(long = "for", value_name = "DURATION", value_parser = super::parse_duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = super::parse_duration, conflicts_with = "applyset")]
     pub(crate) lifetime: Option<Duration>,
     /// Change nothing; show what would change, including the effect on requests
     #[arg(long)]
@@ -58,7 +89,7 @@ pub(crate) struct ObjectArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     /// For example VirtualService or vs
-    #[arg(required_unless_present = "files", requires = "name")]
+    #[arg(required_unless_present_any = ["files", "applyset"], requires = "name")]
     pub(crate) kind: Option<String>,
     /// The object's name
     #[arg(value_name = "[NAMESPACE/]NAME")]
@@ -66,6 +97,9 @@ pub(crate) struct DeleteArgs {
     /// Delete all objects in these files instead; missing objects are not an error
     #[arg(long = "file", short = 'f', num_args = 1.., value_name = "FILE|DIR|-", conflicts_with = "kind")]
     pub(crate) files: Vec<PathBuf>,
+    /// Delete all objects of this apply set instead
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["kind", "files", "namespace"])]
+    pub(crate) applyset: Option<String>,
     /// Namespace for objects that do not specify one [default: default]
     #[arg(long, short)]
     pub(crate) namespace: Option<String>,
@@ -86,8 +120,24 @@ pub(crate) struct LintArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RollbackArgs {
+    /// For example VirtualService or vs
+    #[arg(required_unless_present = "applyset", requires = "name")]
+    #[arg(conflicts_with_all = ["also_in", "also_context", "also_credentials"])]
+    pub(crate) kind: Option<String>,
+    /// The object's name
+    #[arg(value_name = "[NAMESPACE/]NAME")]
+    pub(crate) name: Option<String>,
+    /// The object's namespace [default: default]
+    #[arg(long, short)]
+    pub(crate) namespace: Option<String>,
+    /// Undo the last apply of this set instead, in each named region that received it
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["kind", "namespace", "to"])]
+    pub(crate) applyset: Option<String>,
     #[command(flatten)]
-    pub(crate) object: ObjectArgs,
+    pub(crate) others: OtherRegionArgs,
+    /// Change nothing; show what would change, including the effect on requests
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     /// The generation to restore, as listed by `isthmus history` [default: the one before the last change]
     #[arg(long, value_name = "GENERATION")]
     pub(crate) to: Option<u64>,

@@ -8,7 +8,9 @@ mod get;
 mod history;
 mod lint;
 mod migrate;
+mod regions;
 mod report;
+mod results;
 mod send;
 mod walk;
 
@@ -18,15 +20,16 @@ use mesh::{
     rules::{ObjectKind, Spec, expiry, parse_stored_object},
     runtime::clock,
 };
-use proto::admin::v1::{ApplyReply, ApplyRequest, ObjectName, ObjectRow, StatusRequest};
+use proto::admin::v1::{ApplyChangeRequest, ApplyReply, ApplyRequest, ApplySetChange, ObjectName, ObjectRow};
 
 use self::{
     files::ObjectFromFile,
     report::{ApplyReport, LocatedFinding, ObjectApplyResult},
+    results::{ResultFormat, print_results},
 };
 use super::CommandContext;
 use crate::{
-    args::{ApplyArgs, DeleteArgs, ObjectArgs, ObjectFileArgs},
+    args::{ApplyArgs, ApplyTargetArgs, DeleteArgs, DiffArgs, GlobalOptions, ObjectArgs},
     connect::rpc,
     failure::{CliError, CliResult, OrFail},
     render::{join_items, non_empty_or, print_stderr},
@@ -41,62 +44,127 @@ pub(crate) use self::{
 
 /// Namespace of objects that specify none, as in Kubernetes.
 const NAMESPACE_DEFAULT: &str = "default";
-/// From this feature level on, all nodes of a region undo expired changes.
-const EXPIRY_LEVEL: u32 = 7;
 
 pub(super) async fn apply_objects(context: &CommandContext, args: ApplyArgs) -> CliResult {
     let mut sources = files::read_source_objects(&args.from.files, args.from.namespace.as_deref())?;
-    let client = context.connect_client().await?;
-    // An older registry would keep the change forever.
-    if args.lifetime.is_some() && rpc!(client.get_status(StatusRequest::default())).await?.level < EXPIRY_LEVEL {
-        return Err(CliError::failed("--for needs a newer registry").with_hint("upgrade all nodes of the region"));
+    let mut runs = connect_targets(context, &args.target, &sources).await?;
+    if args.lifetime.is_some() {
+        for run in &mut runs {
+            run.require_expiry().await;
+        }
     }
     let expires_at = args.lifetime.map(|lifetime| clock::wall().plus(lifetime));
     if let Some(time) = expires_at {
         send::add_expiry(&mut sources, time);
     }
-    let reply = rpc!(client.apply(send::build_apply_request(&sources, args.dry_run))).await?;
-    print_outcomes(context, reply, &sources, args.dry_run)?;
+    let mut request = build_change_request(&args.target, &sources, args.dry_run);
+    request.check = args.check;
+    regions::send_change(&mut runs, request).await?;
+    print_results(context, runs, &sources, ResultFormat::Outcomes)?;
     if let Some(time) = expires_at {
         print_stderr(&format!("the change is undone at {}", expiry::format_time(time)));
     }
     Ok(())
 }
 
+async fn connect_targets(
+    context: &CommandContext,
+    target: &ApplyTargetArgs,
+    sources: &[ObjectFromFile],
+) -> CliResult<Vec<regions::RegionRun>> {
+    let others = target.others.list_options(&context.global);
+    // Every dry run would accept a new tenant, and the second commit would refuse it.
+    if !others.is_empty() && sources.iter().any(|it| !it.is_skipped() && it.name.kind == "Tenant") {
+        let text = "a Tenant belongs to one region, which shares it with its peers; apply it there separately";
+        return Err(CliError::usage(text));
+    }
+    Ok(regions::connect_regions(context, others).await)
+}
+
+fn build_change_request(target: &ApplyTargetArgs, sources: &[ObjectFromFile], dry_run: bool) -> ApplyChangeRequest {
+    let set = |name| ApplySetChange {
+        name,
+        prune: target.prune,
+        ..ApplySetChange::default()
+    };
+    ApplyChangeRequest {
+        change: Some(send::build_apply_request(sources, dry_run)),
+        set: target.applyset.clone().map(set),
+        check: false,
+    }
+}
+
+/// Sends and prints a change that does not come from files.
+async fn run_change(
+    context: &CommandContext,
+    others: Vec<(String, GlobalOptions)>,
+    change: ApplyRequest,
+    set: Option<ApplySetChange>,
+) -> CliResult {
+    let mut runs = regions::connect_regions(context, others).await;
+    let (change, check) = (Some(change), false);
+    regions::send_change(&mut runs, ApplyChangeRequest { change, set, check }).await?;
+    let replies: Vec<_> = runs.iter().filter_map(|run| run.reply.as_ref().ok()).collect();
+    if replies.windows(2).any(|pair| pair[0].digest != pair[1].digest) {
+        print_stderr("warning: the regions return to different revisions; apply the files that they should all have");
+    }
+    print_results(context, runs, &[], ResultFormat::Outcomes)
+}
+
 /// Prints each object's outcome. `sources` are empty for objects named on the command line.
 fn print_outcomes(context: &CommandContext, reply: ApplyReply, sources: &[ObjectFromFile], dry_run: bool) -> CliResult {
+    let report = build_report(reply, sources, dry_run);
+    context.print_output(&report, ApplyReport::render_text)?;
+    report.ensure_accepted()
+}
+
+fn build_report(reply: ApplyReply, sources: &[ObjectFromFile], dry_run: bool) -> ApplyReport {
     let reply = send::insert_skipped_outcomes(reply, sources);
     let lines = reply.outcomes.iter().enumerate();
     let lines = lines.map(|(at, outcome)| ObjectApplyResult::new(outcome, sources.get(at)));
-    let report = ApplyReport {
+    ApplyReport {
         dry_run,
         objects: lines.collect(),
         effects: reply.effects,
         cut_off: reply.cut_off,
         counted_ms: reply.counted_ms,
         unanswered: reply.unanswered,
-    };
-    context.print_output(&report, ApplyReport::render_text)?;
-    report.ensure_accepted()
+        generation: None,
+    }
 }
 
-pub(super) async fn diff_objects(context: &CommandContext, args: ObjectFileArgs) -> CliResult {
-    let sources = files::read_source_objects(&args.files, args.namespace.as_deref())?;
-    let client = context.connect_client().await?;
-    let reply = rpc!(client.apply(send::build_apply_request(&sources, true))).await?;
-    if reply.outcomes.iter().any(|outcome| outcome.change == "refused") {
-        return print_outcomes(context, reply, &sources, true);
+pub(super) async fn diff_objects(context: &CommandContext, args: DiffArgs) -> CliResult {
+    let sources = files::read_source_objects(&args.from.files, args.from.namespace.as_deref())?;
+    let mut runs = connect_targets(context, &args.target, &sources).await?;
+    regions::send_change(&mut runs, build_change_request(&args.target, &sources, true)).await?;
+    let differs = runs
+        .iter()
+        .filter_map(|run| run.reply.as_ref().ok()?.result.as_ref())
+        .flat_map(|reply| &reply.outcomes)
+        .any(|it| matches!(it.change.as_str(), "created" | "changed" | "removed"));
+    print_results(context, runs, &sources, ResultFormat::Diff)?;
+    if differs && args.exit_code {
+        return Err(CliError::failed("the stored objects differ from the files"));
     }
-    let reply = send::insert_skipped_outcomes(reply, &sources);
-    let mut text = String::new();
-    for outcome in &reply.outcomes {
-        let name = format_object_name(outcome.name.as_ref());
-        text += &compare::render_unified_diff(&name, &outcome.before, &outcome.after)?;
-    }
-    context.print_output(&reply.outcomes, |_| non_empty_or(&text, "no differences").to_owned())
+    Ok(())
 }
 
 pub(super) async fn delete_objects(context: &CommandContext, args: DeleteArgs) -> CliResult {
+    if let Some(name) = args.applyset {
+        let set = ApplySetChange {
+            name,
+            prune: true,
+            allow_empty: true,
+            ..ApplySetChange::default()
+        };
+        return run_change(
+            context,
+            Vec::new(),
+            send::build_apply_request(&[], args.dry_run),
+            Some(set),
+        )
+        .await;
+    }
     let (request, sources) = match (args.kind, args.name) {
         (Some(kind), Some(name)) => {
             let namespace = args.namespace;

@@ -1,17 +1,18 @@
 //! `isthmus history` and `isthmus rollback`: list and restore earlier generations of an object.
 
-use proto::admin::v1::{ApplyRequest, ObjectRow};
+use mesh::input::one_line;
+use proto::admin::v1::{ApplyRequest, ApplySetChange, ObjectRow};
 use serde_json::Value;
 
 use super::{
     compare, format_object_name,
     get::{fetch_local_objects, format_change_time, select_objects},
-    object_name_from_args, print_outcomes,
+    object_name_from_args, run_change,
 };
 use crate::{
     args::{ObjectArgs, RollbackArgs},
     cmd::CommandContext,
-    connect::{RegistryAdminClient, rpc},
+    connect::RegistryAdminClient,
     failure::{CliError, CliResult},
     render::{TextTable, abbreviate, join_items},
 };
@@ -54,7 +55,11 @@ fn select_one_object(rows: Vec<ObjectRow>, kind: &str) -> Vec<ObjectRow> {
 }
 
 pub(crate) fn render_history(rows: &[ObjectRow]) -> String {
-    let mut table = TextTable::new("GENERATION | WHEN | BY | CHANGE");
+    let has_cause = rows.iter().any(|row| find_change_cause(row).is_some());
+    let mut table = TextTable::new(match has_cause {
+        true => "GENERATION | WHEN | BY | CHANGE | CAUSE",
+        false => "GENERATION | WHEN | BY | CHANGE",
+    });
     let mut before = None;
     for row in rows {
         let body: Option<Value> = serde_json::from_str(&row.body).ok();
@@ -65,15 +70,22 @@ pub(crate) fn render_history(rows: &[ObjectRow]) -> String {
             (Some(_), None) => "deleted".to_owned(),
             (Some(before), Some(body)) => summarize_changes(&compare::list_changed_fields(before, body)),
         };
-        table.add_row(&[
-            &row.generation,
-            &format_change_time(row.changed_at_ms),
-            &row.by,
-            &change,
-        ]);
+        let (time, cause) = (
+            format_change_time(row.changed_at_ms),
+            find_change_cause(row).unwrap_or_default(),
+        );
+        let cells: [&dyn std::fmt::Display; 5] = [&row.generation, &time, &row.by, &change, &cause];
+        table.add_row(&cells[..cells.len() - usize::from(!has_cause)]);
         before = body;
     }
     table.render_or("no generations")
+}
+
+fn find_change_cause(row: &ObjectRow) -> Option<String> {
+    let body: Value = serde_json::from_str(&row.body).ok()?;
+    body["metadata"]["annotations"]["kubernetes.io/change-cause"]
+        .as_str()
+        .map(one_line)
 }
 
 fn summarize_changes(changes: &[String]) -> String {
@@ -81,15 +93,35 @@ fn summarize_changes(changes: &[String]) -> String {
 }
 
 pub(crate) async fn rollback_object(context: &CommandContext, args: RollbackArgs) -> CliResult {
-    let client = context.connect_client().await?;
-    let rows = fetch_generations(&client, &args.object).await?;
-    let row = select_rollback_target(&rows, args.to)?;
-    let request = ApplyRequest {
-        objects: vec![row.body.clone()],
+    let mut request = ApplyRequest {
+        dry_run: args.dry_run,
+        exact_kinds: true,
         ..ApplyRequest::default()
     };
-    let reply = rpc!(client.apply(request)).await?;
-    print_outcomes(context, reply, &[], false)
+    let (Some(kind), Some(name)) = (args.kind, args.name) else {
+        let set = args.applyset.map(|name| ApplySetChange {
+            name,
+            rollback: true,
+            ..ApplySetChange::default()
+        });
+        return run_change(context, args.others.list_options(&context.global), request, set).await;
+    };
+    let namespace = args.namespace;
+    let rows = fetch_generations(&context.connect_client().await?, &ObjectArgs { kind, name, namespace }).await?;
+    match find_creation(&rows).filter(|_| args.to.is_none()) {
+        Some(row) => request.removed.extend(row.name.clone()),
+        None => request
+            .objects
+            .push(select_rollback_target(&rows, args.to)?.body.clone()),
+    }
+    run_change(context, Vec::new(), request, None).await
+}
+
+/// Returns the newest generation if it created the object, and there is no other version to restore.
+fn find_creation(rows: &[ObjectRow]) -> Option<&ObjectRow> {
+    let (newest, earlier) = rows.split_last()?;
+    let is_creation = earlier.last().map_or(newest.generation == 1, |it| it.body.is_empty());
+    (is_creation && select_rollback_target(rows, None).is_err()).then_some(newest)
 }
 
 /// Selects the generation to restore: `to`, or by default the latest one that differs from the current one.
@@ -161,6 +193,23 @@ mod tests {
         assert_eq!(number(&rows, Some(6)), Err(CliExitCode::Refused));
         assert_eq!(number(&rows, Some(1)), Err(CliExitCode::NotFound));
         assert_eq!(number(&rows[..1], None), Err(CliExitCode::Refused));
+    }
+
+    #[test]
+    fn rollback_deletes_only_a_creation() {
+        let rows = [(1, "a"), (2, ""), (3, "a"), (4, "b")].map(|(number, body)| build_history_row(number, body));
+        assert_eq!(
+            [1, 2, 3, 4].map(|end: usize| find_creation(&rows[..end]).is_some()),
+            [true, false, true, false]
+        );
+        assert!(find_creation(&rows[3..]).is_none(), "earlier generations were dropped");
+    }
+
+    #[test]
+    fn history_shows_change_cause() {
+        let body = r#"{"metadata": {"annotations": {"kubernetes.io/change-cause": "admit cart"}}}"#;
+        assert!(render_history(&[build_history_row(1, body)]).contains("admit cart"));
+        assert!(!render_history(&[build_history_row(1, "{}")]).contains("CAUSE"));
     }
 
     #[test]

@@ -99,6 +99,9 @@ pub(super) struct ApplyReport {
     pub(super) counted_ms: u64,
     /// Registry nodes that did not respond, so their proxies' requests are not counted.
     pub(super) unanswered: Vec<String>,
+    /// The number of the apply set's commits, including this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) generation: Option<u64>,
 }
 
 impl ApplyReport {
@@ -129,7 +132,7 @@ impl ApplyReport {
     }
 
     /// Formats one line for each caller that would lose access.
-    fn render_denied_traffic(&self) -> String {
+    pub(super) fn render_denied_traffic(&self) -> String {
         let lately = format!("in the last {}", format_millis(self.counted_ms));
         let mut text = String::new();
         for denied in &self.cut_off {
