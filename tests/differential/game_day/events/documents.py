@@ -48,7 +48,7 @@ REASONS = {
     "part of every event": "dns doctor egress-gateway",
     "needs Kubernetes": "cni ingress-kubernetes kind-lab kubernetes kubernetes-backups kubernetes-roles pod-addresses",
     "needs software that another suite has": "clustered-stores consul oidc rate-limit-service spiffe",
-    "has a suite of its own": "multiple-active public-dns single-writer switch-regions",
+    "has a suite of its own": "gitops multiple-active public-dns single-writer switch-regions",
     "changes no running deployment": "README dashboard grafana install migrate run-an-application sizing",
     "needs more load or a slower disk than this has": "connections-refused disk-slow memory-near-limit queue-full",
 }
