@@ -1,0 +1,1 @@
+"""Apply sets in several regions, with their guide, Helm and OpenTofu."""
