@@ -2,6 +2,7 @@
 
 pub mod adaptive;
 mod concurrency;
+mod eviction;
 pub mod gate;
 mod gcra;
 mod limiter;

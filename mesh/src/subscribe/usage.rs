@@ -61,7 +61,7 @@ pub struct UsageReporter {
     limits: RequestLimitCounters,
     /// Counters of the rate limit service, whose clients must not fill the table of inbound limits.
     service_limits: RequestLimitCounters,
-    /// Counters for dry runs. They have their own table, because a full table makes limits stricter.
+    /// Counters for dry runs. They have their own table, so that they cannot evict enforced counters.
     dry_run_limits: RequestLimitCounters,
     /// The instant from which the inbound rate limiters measure time.
     begun: Instant,
@@ -177,7 +177,7 @@ impl UsageReporter {
         outcome
     }
 
-    /// The number of requests that shared a rate limit counter because the table was full.
+    /// How often rate limit counters in use were evicted because the table was full.
     #[must_use]
     pub fn limit_overflow_count(&self) -> u64 {
         self.limits.overflow_count()
@@ -333,7 +333,7 @@ mod tests {
             seconds: 60,
         });
         let admitted = (0..1_100).filter(|at| reporter.would_admit(("tried", "web"), &format!("tried/{at}"), limit));
-        assert!(admitted.count() < 1_100, "the table is full");
+        assert_eq!(admitted.count(), 1_100);
         for name in ["a", "b"] {
             assert_eq!(reporter.admit(("enforced", "web"), name, limit), Ok(()));
         }

@@ -95,7 +95,7 @@ impl EdgeFilter {
         let limits = Arc::clone(&runtime.usage);
         metrics.add_renderer(move |text| {
             let name = "isthmus_ingress_rate_limit_overflows_total";
-            let help = "requests that shared a rate limit counter because the table was full";
+            let help = "times that rate limit counters were evicted because the table was full";
             let count = limits.limit_overflow_count();
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter\n{name} {count}");

@@ -31,7 +31,7 @@ impl ServiceStats {
             let help = "calls to the rate limit service";
             registry.counter("isthmus_rate_limit_service_calls_total", help, &[("result", result)])
         };
-        let help = "descriptors that shared a rate limit counter because the table was full";
+        let help = "times that rate limit counters were evicted because the table was full";
         Self {
             ok: calls("ok"),
             over_limit: calls("over-limit"),

@@ -8,22 +8,15 @@ use parking_lot::Mutex;
 use proto::registry::v1 as pb;
 use sha2::{Digest, Sha256};
 
-use super::CappedRateLimiter;
+use super::{CappedRateLimiter, eviction::evict_least_used};
 use crate::rules::access::{DescriptorLimit, RequestRate};
 
-/// Maximum rate limit counters, since their names contain client-supplied values. Beyond it, requests share one counter
-/// per client, configuration object and rate, so a client that invents values exhausts only its own limit.
-const COUNTS_MAX: usize = 10_000;
-/// Maximum counters including those per client, since an ingress has any number of clients. Beyond it, new clients share
-/// one counter per configuration object and rate.
-const COUNTS_WITH_CLIENTS_MAX: usize = 50_000;
+/// Maximum counters, since their names contain client-supplied values. Beyond it, the least used are evicted.
+const COUNTS_MAX: usize = 50_000;
 /// Leaves room for the counters that are created between two scans.
-const COUNTS_NEARLY_FULL: usize = COUNTS_WITH_CLIENTS_MAX / 5 * 4;
-/// Maximum counters including those per rule and rate, since a descriptor can carry any rate. Beyond it, hits that need a
-/// new counter are rejected.
-const COUNTS_WITH_RULES_MAX: usize = 60_000;
-/// Maximum counters created by one client, so that it cannot fill the table.
-const COUNTS_PER_CALLER: u32 = 1_000;
+const COUNTS_NEARLY_FULL: usize = COUNTS_MAX / 5 * 4;
+/// A smaller table is not worth scanning for idle counters.
+const COUNTS_SCANNED_MIN: usize = 1_000;
 /// Minimum interval between scans for idle counters.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum counters per report. Those that used the largest fraction of their limit are chosen.
@@ -53,7 +46,7 @@ pub struct HitsOutcome {
     pub remaining: u32,
     /// The time until the burst has refilled or, after a rejection, until the next hit is admitted.
     pub reset: Duration,
-    /// Whether the hits got no counter of their own, because the table was full.
+    /// Whether counters in use were evicted for these hits, because the table was full.
     pub is_overflow: bool,
 }
 
@@ -68,14 +61,12 @@ pub struct RequestLimitCounters {
 struct RateLimitCounterTable {
     /// The counters, keyed by a hash of the counter's name, which may be long.
     counts: HashMap<u64, LimitCounter>,
-    /// Number of counters that each client has created.
-    created_by_client: HashMap<u64, u32>,
     /// Counters for the next report, at most [`REPORTED_MAX`].
     to_report: Vec<u64>,
     due: Option<ReportUrgency>,
     /// Earliest time of the next scan for idle counters.
     next_eviction_at: Duration,
-    /// Requests that got no counter of their own.
+    /// How often the table was full.
     overflows: u64,
 }
 
@@ -83,8 +74,8 @@ struct RateLimitCounterTable {
 struct LimitCounter {
     limiter: CappedRateLimiter,
     limit: DescriptorLimit,
-    /// Hash of the client that created this counter.
-    creator: u64,
+    /// The configuration object or rule that defines the limit.
+    object: Box<str>,
     used_at: Duration,
     /// Requests admitted since the last report.
     used: u64,
@@ -93,7 +84,7 @@ struct LimitCounter {
 }
 
 impl LimitCounter {
-    fn new(limit: DescriptorLimit, creator: u64, now: Duration) -> Self {
+    fn new(limit: DescriptorLimit, object: &str, now: Duration) -> Self {
         let limiter = match limit {
             DescriptorLimit::Shared(_) | DescriptorLimit::SharedWithBurst(..) => CappedRateLimiter::with_shared_burst,
             DescriptorLimit::PerCopy(_) => CappedRateLimiter::new,
@@ -101,7 +92,7 @@ impl LimitCounter {
         Self {
             limiter: limiter(limit.quota()),
             limit,
-            creator,
+            object: object.into(),
             used_at: now,
             used: 0,
             refused: 0,
@@ -189,7 +180,7 @@ impl RequestLimitCounters {
     /// the next report has become more urgent.
     pub fn try_admit(
         &self,
-        (object, caller): (&str, &str),
+        (object, _caller): (&str, &str),
         name: &str,
         limit: DescriptorLimit,
         now: Duration,
@@ -197,29 +188,14 @@ impl RequestLimitCounters {
         if let DescriptorLimit::Shared(RequestRate { requests: 0, seconds }) = limit {
             return (Err(Duration::from_secs(seconds.into())), false);
         }
-        let mut counted = compute_counter_key(name, limit);
+        let counted = compute_counter_key(name, limit);
         let mut table = self.table.lock();
-        // Hash of the client that creates the counter. Computed only if the counter is new.
-        let mut creator = 0;
-        if !table.counts.contains_key(&counted) {
-            creator = hash_text(caller);
-            if table.is_full_for_client(creator) {
-                table.evict_idle(now);
-            }
-            if table.is_full_for_client(creator) {
-                counted = compute_counter_key(&format!("{object} {caller}"), limit);
-                table.overflows += 1;
-                if table.counts.len() >= COUNTS_WITH_CLIENTS_MAX && !table.counts.contains_key(&counted) {
-                    counted = compute_counter_key(object, limit);
-                }
-            }
-        }
-        let (admitted, due) = table.get_or_create(counted, limit, creator, now).admit(1, now);
+        table.make_room_for(counted, now);
+        let (admitted, due) = table.get_or_create(counted, limit, object, now).admit(1, now);
         (admitted, table.queue_if_due(counted, due))
     }
 
-    /// Counts `hits` of an unknown client against the counter `name`, or against one for all of `rule` if the table is
-    /// full. Also returns whether the next report has become more urgent.
+    /// Counts `hits` against the counter `name` of `rule`. Also returns whether the next report has become more urgent.
     pub fn count_hits(
         &self,
         (rule, name): (&str, &str),
@@ -238,30 +214,12 @@ impl RequestLimitCounters {
             );
         }
         let limit = DescriptorLimit::Shared(rate);
-        let own = compute_counter_key(name, limit);
+        let counted = compute_counter_key(name, limit);
         let mut table = self.table.lock();
-        let is_new = !table.counts.contains_key(&own);
-        if is_new && table.counts.len() >= COUNTS_MAX {
-            table.evict_idle(now);
-        }
-        let is_overflow = is_new && table.counts.len() >= COUNTS_WITH_CLIENTS_MAX;
-        let counted = if is_overflow {
-            compute_counter_key(rule, limit)
-        } else {
-            own
-        };
-        if table.counts.len() >= COUNTS_WITH_RULES_MAX && !table.counts.contains_key(&counted) {
-            return (
-                HitsOutcome {
-                    is_overflow,
-                    ..HitsOutcome::default()
-                },
-                false,
-            );
-        }
+        let is_overflow = table.make_room_for(counted, now);
         // Hits beyond the whole limit are rejected but use it up, because they may report work that is already done.
         let charged = hits.min(rate.requests.into());
-        let counter = table.get_or_create(counted, limit, 0, now);
+        let counter = table.get_or_create(counted, limit, rule, now);
         let (admitted, due) = counter.admit(charged, now);
         let (available, until_full) = counter.limiter.balance(now);
         let outcome = HitsOutcome {
@@ -273,10 +231,17 @@ impl RequestLimitCounters {
         (outcome, table.queue_if_due(counted, due))
     }
 
-    /// The number of requests that shared a counter because the table was full.
+    /// How often counters in use were evicted because the table was full.
     #[must_use]
     pub fn overflow_count(&self) -> u64 {
         self.table.lock().overflows
+    }
+
+    /// Returns the configuration object that defines a reported counter.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn find_object(&self, name: u64) -> Option<String> {
+        self.table.lock().counts.get(&name).map(|it| it.object.to_string())
     }
 
     /// Returns the urgency of the pending report, if any.
@@ -308,11 +273,10 @@ impl RequestLimitCounters {
 }
 
 impl RateLimitCounterTable {
-    fn get_or_create(&mut self, name: u64, limit: DescriptorLimit, creator: u64, now: Duration) -> &mut LimitCounter {
-        self.counts.entry(name).or_insert_with(|| {
-            *self.created_by_client.entry(creator).or_default() += 1;
-            LimitCounter::new(limit, creator, now)
-        })
+    fn get_or_create(&mut self, name: u64, limit: DescriptorLimit, object: &str, now: Duration) -> &mut LimitCounter {
+        self.counts
+            .entry(name)
+            .or_insert_with(|| LimitCounter::new(limit, object, now))
     }
 
     /// Returns whether the next report has become more urgent.
@@ -324,9 +288,20 @@ impl RateLimitCounterTable {
         self.due > before
     }
 
-    fn is_full_for_client(&self, creator: u64) -> bool {
-        let created = self.created_by_client.get(&creator);
-        self.counts.len() >= COUNTS_MAX || created.is_some_and(|count| *count >= COUNTS_PER_CALLER)
+    /// Returns whether it had to evict counters in use.
+    fn make_room_for(&mut self, name: u64, now: Duration) -> bool {
+        if self.counts.len() < COUNTS_SCANNED_MIN || self.counts.contains_key(&name) {
+            return false;
+        }
+        self.evict_idle(now);
+        let is_full = self.counts.len() >= COUNTS_MAX;
+        if is_full {
+            self.overflows += 1;
+            evict_least_used(&mut self.counts, |it| {
+                1.0 - it.limiter.balance(now).0 / it.limit.quota().burst
+            });
+        }
+        is_full
     }
 
     fn evict_idle(&mut self, now: Duration) {
@@ -341,10 +316,6 @@ impl RateLimitCounterTable {
                     && (!is_short || count.limiter.balance(now).0 < quota.burst - 0.001)
             };
             self.counts.retain(|_, count| is_used(count));
-            self.created_by_client.clear();
-            for count in self.counts.values() {
-                *self.created_by_client.entry(count.creator).or_default() += 1;
-            }
         }
     }
 
@@ -410,21 +381,20 @@ mod tests {
     }
 
     #[test]
-    fn counter_table_is_bounded_per_client() {
-        let (counts, rate) = (RequestLimitCounters::default(), build_shared_limit(1, 60));
-        for name in 0..COUNTS_PER_CALLER + 100 {
-            // Ignore the result: this test only checks the number of counters.
-            let _ = counts.try_admit(("limit", "web"), &name.to_string(), rate, Duration::ZERO);
+    fn full_table_admits_new_clients_and_keeps_heavy_ones() {
+        let (counts, rate) = (RequestLimitCounters::default(), build_shared_limit(5, 60));
+        assert_eq!(count_admitted(&counts, "heavy", rate, 0), 5);
+        for name in 0..100_000 {
+            assert_eq!(
+                counts
+                    .try_admit(("limit", "web"), &name.to_string(), rate, Duration::ZERO)
+                    .0,
+                Ok(())
+            );
         }
-        assert_eq!(
-            counts.table.lock().counts.len(),
-            COUNTS_PER_CALLER as usize + 1,
-            "one overflow counter is shared by the rest"
-        );
-        assert_eq!(counts.take_reports(Duration::ZERO).len(), REPORTED_MAX);
-        let other = counts.try_admit(("limit", "shop"), "late", rate, Duration::ZERO);
-        assert!(other.0.is_ok(), "another caller has its own limit");
-        assert_eq!(count_admitted(&counts, "later", rate, 200), 1);
+        assert!(counts.table.lock().counts.len() <= COUNTS_MAX);
+        assert_eq!(count_admitted(&counts, "heavy", rate, 0), 0);
+        assert_eq!(count_admitted(&counts, "later", rate, 200), 5);
         assert_eq!(counts.table.lock().counts.len(), 1, "unused ones are gone");
     }
 
@@ -479,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn hits_share_the_counter_of_their_rule_when_the_table_is_full() {
+    fn hits_get_their_own_counter_when_the_table_is_full() {
         let (counts, rate) = (
             RequestLimitCounters::default(),
             RequestRate {
@@ -488,9 +458,9 @@ mod tests {
             },
         );
         let add = |name: usize, now| counts.count_hits(("rule", &name.to_string()), rate, 1, now).0;
-        let admitted = (0..COUNTS_WITH_CLIENTS_MAX + 9).filter(|name| add(*name, Duration::ZERO).is_admitted);
-        assert_eq!(admitted.count(), COUNTS_WITH_CLIENTS_MAX + 1);
-        assert!(add(usize::MAX, Duration::ZERO).is_overflow);
+        assert!((0..COUNTS_MAX).all(|name| add(name, Duration::ZERO).is_admitted));
+        let outcome = add(usize::MAX, Duration::ZERO);
+        assert!(outcome.is_admitted && outcome.is_overflow);
         assert!(!add(usize::MAX, Duration::from_secs(61)).is_overflow);
     }
 

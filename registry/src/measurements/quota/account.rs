@@ -167,6 +167,12 @@ impl RateLimitAccount {
         self.debt / self.params.spare
     }
 
+    /// Ranks accounts for eviction. Includes recent requests, which a limit per second has not yet turned into debt.
+    pub(super) fn weight(&self) -> f64 {
+        let (used, refused) = self.proxies.pending();
+        (self.debt + used + refused) / self.params.spare
+    }
+
     /// Whether the account has no debt or recent usage, and can be dropped.
     #[must_use]
     pub fn is_idle(&self) -> bool {

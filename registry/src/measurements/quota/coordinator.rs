@@ -35,7 +35,9 @@ const URGENT_REPORT_WINDOW: Duration = Duration::from_millis(500);
 const REPORTS_MAX: usize = 100_000;
 const CALLER_REPORTS_MAX: usize = 5_000;
 /// Maximum per-caller rate limit buckets tracked for one service account. A new one evicts the least used.
-pub(super) const CALLERS_MAX: usize = 100;
+pub(super) const CALLERS_MAX: usize = 1_000;
+/// Maximum buckets of all service accounts. Proxies enforce further ones locally.
+const ACCOUNTS_MAX: usize = 100_000;
 
 /// How often rate limits without new usage reports are recomputed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -213,7 +215,10 @@ impl QuotaCoordinator {
         let mut due = std::mem::take(&mut quotas.capped);
         for report in reports {
             let count = UsageSample::new(report.used, report.refused, report.over_ms);
-            if let Some(terms) = report.limited.params(state) {
+            let has_room = quotas.accounts.len() < ACCOUNTS_MAX
+                || matches!(report.limited, RateLimitKey::Tenant(_))
+                || quotas.accounts.contains_key(&report.limited);
+            if has_room && let Some(terms) = report.limited.params(state) {
                 let account = quotas.get_or_create_account(&report.limited, terms, now);
                 account.record_proxy_usage(report.proxy, count, now);
                 due.insert(report.limited);
@@ -323,9 +328,13 @@ impl QuotaState {
     ) -> &mut RateLimitAccount {
         if let Some(siblings) = limited.owner_range().filter(|_| !self.accounts.contains_key(limited)) {
             let siblings = || self.accounts.range(siblings.clone());
-            let least = siblings().min_by(|(_, one), (_, other)| one.burst_used().total_cmp(&other.burst_used()));
-            if let Some((least, _)) = least.filter(|_| siblings().count() >= CALLERS_MAX) {
-                self.accounts.remove(&least.clone());
+            if siblings().count() >= CALLERS_MAX {
+                // Evict a tenth, so that many new buckets share the cost of ranking.
+                let mut ranked: Vec<_> = siblings().map(|(key, it)| (it.weight(), key.clone())).collect();
+                ranked.sort_by(|one, other| one.0.total_cmp(&other.0));
+                for (_, key) in &ranked[..CALLERS_MAX / 10] {
+                    self.accounts.remove(key);
+                }
             }
         }
         let account = || RateLimitAccount::new(terms, now);

@@ -219,9 +219,25 @@ async fn forged_usage_affects_only_its_sender_and_accounts_are_bounded() {
         assert_eq!(answer.limits.len(), mesh::quota::REPORTED_MAX);
     }
     let _ = service.coordinator.charge(state, service.coordinator.take_reports());
-    assert_eq!(
-        service.coordinator.account_count(),
-        super::super::coordinator::CALLERS_MAX + 1,
-        "and the one of the honest copy"
-    );
+    let most = super::super::coordinator::CALLERS_MAX + 1;
+    assert!((most / 2..=most).contains(&service.coordinator.account_count()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_clients_do_not_evict_a_heavy_one() {
+    let service = RateLimitedService::new(RATES[0]);
+    let key = |name| super::super::RateLimitKey::Callers("shop/pay".parse().unwrap(), name, RATES[0]);
+    let reports = (0..2_000).map(|name| super::super::coordinator::QuotaUsageReport {
+        limited: key(name),
+        proxy: service.replicas[(name % 2) as usize].0.clone(),
+        used: 5,
+        refused: 0,
+        over_ms: 1_000,
+    });
+    let mut reports: Vec<_> = reports.collect();
+    for report in &mut reports[..2] {
+        (report.limited, report.used) = (key(0), 500);
+    }
+    let grants = service.coordinator.charge(&service.world.state, reports);
+    assert!(grants.iter().any(|it| it.limited == key(0) && it.cap.is_some()));
 }
