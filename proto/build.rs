@@ -7,10 +7,11 @@ mod default_methods;
 #[path = "build/samples.rs"]
 mod samples;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "isthmus/registry/v1/resource.proto",
     "isthmus/registry/v1/registry.proto",
     "isthmus/registry/v1/pod_address.proto",
+    "isthmus/registry/v1/rate_limit.proto",
     "isthmus/federation/v1/drill_traffic.proto",
     "isthmus/federation/v1/what_if_query.proto",
     "isthmus/federation/v1/federation.proto",

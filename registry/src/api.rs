@@ -15,6 +15,7 @@ mod join;
 mod oidc;
 pub(crate) mod peer_messages;
 mod pod_address;
+mod rate_limits;
 mod register;
 mod rejoin;
 mod send_limit;
@@ -30,6 +31,7 @@ pub(crate) use histories::serve_histories;
 pub(crate) use http::build_http_router;
 pub(crate) use join::NodeJoinHandler;
 pub(crate) use pod_address::PodAddressApi;
+pub(crate) use rate_limits::serve_rate_limits;
 pub(crate) use register::RegisterApi;
 
 #[doc(hidden)]

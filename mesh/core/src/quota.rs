@@ -3,6 +3,8 @@
 pub mod adaptive;
 mod concurrency;
 mod eviction;
+#[doc(hidden)]
+pub mod exact;
 pub mod gate;
 mod gcra;
 mod limiter;
@@ -14,6 +16,8 @@ mod request_limits;
 pub use concurrency::ConcurrencyLimiter;
 pub use gcra::GcraLimiter;
 pub use limiter::{CappedRateLimiter, relaxed_cap};
+#[doc(hidden)]
+pub use request_limits::hash_text;
 pub use request_limits::{HitsOutcome, REPORTED_MAX, ReportUrgency, RequestLimitCounters};
 
 #[doc(hidden)]

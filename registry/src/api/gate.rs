@@ -56,6 +56,11 @@ const RENEWALS: &[&str] = &[
 
 const WATCH: &str = "/isthmus.registry.v1.Watch/Subscribe";
 
+/// Outside clients cause these calls, so they have a separate allowance and cannot starve an account's renewals.
+const COUNT_LIMITS: &str = "/isthmus.registry.v1.RateLimits/Count";
+/// That allowance as a multiple of `limits.calls_per_caller`. One peer forwards the calls of all its proxies.
+const COUNT_LIMITS_FACTOR: f64 = 10.0;
+
 /// What limits are tracked by: the SPIFFE ID or, without one, the source address.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum CallerKey {
@@ -103,6 +108,7 @@ pub(crate) struct AdmissionInterceptor {
     trust_domain: TrustDomain,
     limits: LimitConfig,
     calls: SharedCallerLimits,
+    count_calls: SharedCallerLimits,
     connections: SharedCallerLimits,
     /// What is left of `limits.connections`.
     room: Arc<Semaphore>,
@@ -124,6 +130,7 @@ impl AdmissionInterceptor {
             trust_domain,
             limits,
             calls: SharedCallerLimits::default(),
+            count_calls: SharedCallerLimits::default(),
             connections: SharedCallerLimits::default(),
             room: Arc::new(Semaphore::new(limits.connections)),
             quorum,
@@ -236,10 +243,17 @@ impl CallInterceptor for AdmissionInterceptor {
         if id.is_some() && RENEWALS.contains(&method) {
             limits.held_max = limits.held_max.saturating_add(RESERVED_RENEWALS);
         }
+        let calls = if method == COUNT_LIMITS && authorization.is_ok() {
+            limits.per_second *= COUNT_LIMITS_FACTOR;
+            limits.burst *= COUNT_LIMITS_FACTOR;
+            &self.count_calls
+        } else {
+            &self.calls
+        };
         // Apply limits first, so that denied calls also count against the caller.
-        let acquired = self.calls.lock().try_acquire(&key, &limits, self.began.elapsed());
+        let acquired = calls.lock().try_acquire(&key, &limits, self.began.elapsed());
         acquired.map_err(|over| self.limit_error(who, over))?;
-        let table = Arc::clone(&self.calls);
+        let table = Arc::clone(calls);
         let pass = AdmissionPermit::holding(CallerPermit { table, key });
         authorization.map_err(|denied| {
             self.metrics.denied.increment(1);

@@ -109,17 +109,20 @@ impl BoundListeners {
         };
         let raft = context.replica.service(context.identity.clone(), joins);
         let raft = Routes::new(raft).add_service(api::serve_histories(context));
+        let rate_limits = api::serve_rate_limits(context);
         grpc("raft", self.raft, raft, Arc::new(()));
         grpc(
             "federation",
             self.federation,
-            Routes::new(context.federation.server()).add_service(api::serve_histories(context)),
+            Routes::new(context.federation.server())
+                .add_service(rate_limits.clone())
+                .add_service(api::serve_histories(context)),
             Arc::new(()),
         );
         grpc(
             "api",
             self.api,
-            build_api_routes(context, Arc::clone(&agents), leases),
+            build_api_routes(context, Arc::clone(&agents), leases).add_service(rate_limits),
             agents,
         );
         let (admin, requests_max) = (

@@ -144,6 +144,10 @@ macro_rules! with_grpc_methods {
             "registry.v1.PodAddresses" {
                 "Resolve" [Workload] "only pods with a sidecar, in the node's own Kubernetes cluster";
             }
+            "registry.v1.RateLimits" {
+                "Count" [Workload Registry Peer]
+                    "a workload only for its own account; a peer only for limits whose home is this region";
+            }
             "registry.v1.ApplicationCertificates" {
                 "Issue" [Workload] "only its own identity, marked so that registries refuse it";
             }
@@ -540,7 +544,7 @@ mod tests {
                     matches!(rule.who, [least] | [least, CallerRole::Controller] if least.is_operator());
                 assert!(is_for_operators, "{}", rule.method);
             }
-            let for_registries = [".raft.", ".federation.", "/GetQuorum"]
+            let for_registries = [".raft.", ".federation.", "/GetQuorum", ".RateLimits/"]
                 .iter()
                 .any(|it| rule.method.contains(it));
             let names_registries = rule.who.contains(&CallerRole::Registry) || rule.who.contains(&CallerRole::Peer);

@@ -7,6 +7,7 @@
 
 pub mod account;
 pub mod coordinator;
+pub(crate) mod exact;
 pub mod limited;
 pub mod tally;
 #[cfg(test)]

@@ -158,7 +158,7 @@ impl LimitCounter {
 }
 
 /// Hashes a name with its limit, so that changing the limit starts a new counter. Must be the same on all replicas.
-fn compute_counter_key(name: &str, limit: DescriptorLimit) -> u64 {
+pub(super) fn compute_counter_key(name: &str, limit: DescriptorLimit) -> u64 {
     match limit {
         DescriptorLimit::Shared(rate) => hash_text(&format!("{} {} {name}", rate.requests, rate.seconds)),
         DescriptorLimit::SharedWithBurst(rate, burst) => {
@@ -169,7 +169,8 @@ fn compute_counter_key(name: &str, limit: DescriptorLimit) -> u64 {
 }
 
 /// A cryptographic hash, so that clients cannot craft collisions.
-fn hash_text(text: &str) -> u64 {
+#[must_use]
+pub fn hash_text(text: &str) -> u64 {
     let digest = Sha256::digest(text);
     let first = digest.iter().take(8);
     first.fold(0, |hash, byte| hash << 8 | u64::from(*byte))

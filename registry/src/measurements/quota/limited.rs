@@ -44,12 +44,16 @@ impl RateLimitKey {
     /// The key for a workload's report on an inbound limit; `None` if its rate is invalid.
     #[must_use]
     pub fn from_report(lease: &WorkloadLease, report: &pb::Limited) -> Option<Self> {
+        Self::for_account(Owner::from_lease(lease), report)
+    }
+
+    pub(crate) fn for_account(owner: Owner, report: &pb::Limited) -> Option<Self> {
         let rate = RequestRate {
             requests: report.requests,
             seconds: report.seconds,
         };
         let is_valid = rate.requests > 0 && (1..=UNIT_MAX).contains(&rate.seconds);
-        is_valid.then(|| Self::Callers(Owner::from_lease(lease), report.name, rate))
+        is_valid.then_some(Self::Callers(owner, report.name, rate))
     }
 
     /// The limit's current parameters; `None` if it no longer applies.
