@@ -9,6 +9,7 @@ mod diversions;
 mod interest;
 mod interest_tracker;
 mod lease_holder;
+mod limit_client;
 mod outcomes;
 mod persist;
 mod publish;
@@ -27,6 +28,8 @@ pub use demand::EndpointLoader;
 pub use interest::SIDECAR_SCOPE_HEADER;
 pub use interest::WatchInterest;
 pub use lease_holder::LeaseHolder;
+#[doc(hidden)]
+pub use limit_client::{PendingAdmission, RateLimitClient};
 #[doc(hidden)]
 pub use outcomes::{OUTCOME_PORTS_MAX, OutcomeExchange};
 pub use publish::{ViewPublisher, ViewReader};

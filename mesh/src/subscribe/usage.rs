@@ -17,26 +17,30 @@ use tokio::{
     time::Instant,
 };
 
-use super::{diversions::DiversionExchange, outcomes::OutcomeExchange};
+use super::{
+    diversions::DiversionExchange,
+    limit_client::{PendingAdmission, RateLimitClient},
+    outcomes::OutcomeExchange,
+};
 use crate::{
     model::EndpointId,
     quota::{self, HitsOutcome, ReportUrgency, RequestLimitCounters},
     route::outcome::DiversionReport,
     rules::access::{
-        DescriptorLimit, DescriptorMatch, RequestRate,
+        DescriptorLimit, DescriptorMatch, RequestLimitSpec, RequestRate,
         unreadable::{CERTIFICATE_FALLBACK, REPORTED_MAX},
     },
     runtime::clock,
 };
 
 /// Report interval while the proxy has traffic or a rate cap.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+pub(super) const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Report early once this fraction of the tenant's per-second limit is used, so that the registry detects overuse
 /// quickly. The threshold is at least `REPORT_MIN` requests.
 const REPORT_FRACTION: f64 = 0.1;
 const REPORT_MIN: f64 = 5.0;
 /// Minimum interval between reports.
-const REPORT_GAP: Duration = Duration::from_millis(50);
+pub(super) const REPORT_GAP: Duration = Duration::from_millis(50);
 
 /// The entry of `ejected` in a heartbeat response which says that the workload is in maintenance.
 pub const MAINTENANCE_NOTICE: &str = "self=maintenance";
@@ -63,6 +67,8 @@ pub struct UsageReporter {
     service_limits: RequestLimitCounters,
     /// Counters for dry runs. They have their own table, so that they cannot evict enforced counters.
     dry_run_limits: RequestLimitCounters,
+    #[doc(hidden)]
+    pub limit_client: RateLimitClient,
     /// The instant from which the inbound rate limiters measure time.
     begun: Instant,
     ejected: Mutex<Vec<String>>,
@@ -89,6 +95,7 @@ impl Default for UsageReporter {
             limits: RequestLimitCounters::default(),
             service_limits: RequestLimitCounters::default(),
             dry_run_limits: RequestLimitCounters::default(),
+            limit_client: RateLimitClient::default(),
             begun: clock::now(),
             ejected: Mutex::default(),
             is_ejected_unsent: AtomicBool::new(false),
@@ -134,6 +141,31 @@ impl UsageReporter {
     /// If over the limit, returns the time until a request would be admitted.
     pub fn admit(&self, owner: (&str, &str), name: &str, limit: DescriptorLimit) -> Result<(), Duration> {
         self.admit_in(&self.limits, owner, name, limit)
+    }
+
+    /// Like [`Self::admit`], but a small limit also needs the registry's decision, and any limit may span regions.
+    #[doc(hidden)]
+    pub fn begin_admission(
+        &self,
+        owner: (&str, &str),
+        spec: &RequestLimitSpec,
+        name: &str,
+        limit: DescriptorLimit,
+    ) -> Result<Option<PendingAdmission>, Duration> {
+        let spans_regions = spec.home_region.is_some();
+        if let Some(check) = quota::exact::build_check(name, limit) {
+            let object = if spans_regions { owner.0 } else { "" };
+            if let Some(pending) = self.limit_client.check(object, check)? {
+                return Ok(Some(pending));
+            }
+        } else if spans_regions {
+            return self
+                .limit_client
+                .admit_across_regions(owner, name, limit)
+                .map(|()| None);
+        }
+        // A registry of an earlier release still shares a small limit through heartbeats.
+        self.admit(owner, name, limit).map(|()| None)
     }
 
     /// Like [`Self::admit`] for a dry run. Returns whether the request would be admitted.

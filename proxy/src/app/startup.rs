@@ -91,6 +91,12 @@ impl WorkloadRuntime {
         let own = WorkloadLabels::new(&identity.id(), &config.region, |key| {
             workload.labels.get(key).map(String::as_str)
         });
+        let usage = Arc::new(UsageReporter::default());
+        tasks.spawn_until_shutdown("rate-limits", ExitPolicy::StopProcess, {
+            let (usage, nodes, identity) = (Arc::clone(&usage), nodes.clone(), identity.clone());
+            let replica = workload.id.to_string();
+            async move { usage.limit_client.run(nodes, identity, replica).await }
+        });
         Ok(Self {
             views: subscription.views(),
             demand: subscription.endpoint_loader(config.outbound.demand, config.outbound.pinned(), metrics),
@@ -104,7 +110,7 @@ impl WorkloadRuntime {
                 tasks,
             ),
             pods: load_pod_addresses(config.cluster.clone(), &config.data_dir),
-            usage: Arc::default(),
+            usage,
             tasks: tasks.clone(),
             metrics: metrics.clone(),
             ready: ready.clone(),

@@ -163,7 +163,11 @@ impl EdgeFilter {
             .authorizer
             .authorize_request(&origin, &mut call.head, whole_body.as_ref());
         let token: Option<JwtClaims> = authorized.await?;
-        self.authorizer.check_rate_limits(&origin, &call.head, token.as_ref())?;
+        if self.authorizer.has_rate_limits() {
+            self.authorizer
+                .check_rate_limits(&origin, &call.head, token.as_ref())
+                .await?;
+        }
         Ok(token)
     }
 

@@ -8,6 +8,7 @@ mod ext_authz;
 mod ingress;
 mod provider;
 mod query;
+mod rate_limits;
 mod refused;
 #[cfg(test)]
 mod tests;
@@ -381,44 +382,6 @@ impl InboundAuthorizer {
             }
         }
         Ok(changes)
-    }
-
-    /// Counts an authorized request against its rate limits, and rejects it if an enforced one is exceeded.
-    pub(crate) fn check_rate_limits(
-        &self,
-        origin: &ConnectionAttributes,
-        head: &request::Parts,
-        token: Option<&JwtClaims>,
-    ) -> Result<(), DenialResponse> {
-        let access = self.current.load();
-        let Some(access) = access.as_ref().filter(|access| access.has_limits()) else {
-            return Ok(());
-        };
-        let caller = origin.client_name();
-        let (mut exceeded, mut exceeded_dry_runs) = (None, Vec::<Arc<str>>::new());
-        origin.with_attributes(Some((head, token)), |call| {
-            access.for_each_limit(call, |(object, limits), name, limit| {
-                if exceeded.is_some() || exceeded_dry_runs.contains(object) {
-                    return;
-                }
-                if limits.is_dry {
-                    if !self.usage.would_admit((object, &caller), name, limit) {
-                        exceeded_dry_runs.push(Arc::clone(object));
-                    }
-                } else if let Err(wait) = self.usage.admit((object, &caller), name, limit) {
-                    exceeded = Some((Arc::clone(object), Arc::clone(limits), wait));
-                }
-            });
-        });
-        let Some((object, limits, wait)) = exceeded else {
-            for object in &exceeded_dry_runs {
-                self.count_verdict("would-limit", object);
-                self.log_request("would-limit", object, origin, Some((head, token)));
-            }
-            return Ok(());
-        };
-        self.count_verdict("limited", &object);
-        Err(DenialResponse::rate_limited(&object, &limits.headers, wait))
     }
 
     /// The load shedding priority of an authorized request; `None` for the default.

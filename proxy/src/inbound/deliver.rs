@@ -21,7 +21,7 @@ use super::{
     InboundWorker, ServedPort,
     access::{ConnectionAttributes, apply_response_headers},
     application::ApplicationPool,
-    capacity::{CapacityPermit, OverloadError},
+    capacity::OverloadError,
     concurrency::{CallerClass, ConcurrencyPermit, Fallback, GateEntry, QueuedRequest},
     delivery_error::DeliveryError,
     fault,
@@ -142,7 +142,20 @@ impl InboundHandler {
             }
         };
         // The capacity permit is held until the response ends.
-        let _permit = self.acquire_capacity(call, rank, token.as_ref())?;
+        let permit = shared.capacity.try_acquire(rank, || self.origin.client_name());
+        let permit = permit.map_err(DeliveryError::Overloaded)?;
+        // A request rejected by load shedding or by a rate limit does not count against the other.
+        if shared.authorizer.has_rate_limits() {
+            let checked = Box::pin(
+                shared
+                    .authorizer
+                    .check_rate_limits(&self.origin, &call.head, token.as_ref()),
+            );
+            if let Err(refused) = checked.await {
+                permit.refund();
+                return Err(DeliveryError::Refused(Box::new(refused)));
+            }
+        }
         let call = &*call;
         let is_guest = slot.as_ref().is_some_and(ConcurrencyPermit::is_guest);
         let delivery = Delivery {
@@ -187,23 +200,6 @@ impl InboundHandler {
         let is_declared = shared.capacity.is_declared() || rank.is_some_and(|rank| rank.concurrency_limit().is_some());
         let applies = shared.settings.adaptive_concurrency && !is_declared && call.upgrade.is_none();
         applies.then(|| self.application.gate.enter(caller, call.kind()))
-    }
-
-    /// Applies load shedding and rate limits. A request rejected by one does not count against the other.
-    fn acquire_capacity(
-        &self,
-        call: &ProxyRequest,
-        rank: Option<PriorityClass>,
-        token: Option<&JwtClaims>,
-    ) -> Result<CapacityPermit<'_>, DeliveryError> {
-        let shared = &self.local.shared;
-        let permit = shared.capacity.try_acquire(rank, || self.origin.client_name());
-        let permit = permit.map_err(DeliveryError::Overloaded)?;
-        if let Err(refused) = shared.authorizer.check_rate_limits(&self.origin, &call.head, token) {
-            permit.refund();
-            return Err(DeliveryError::Refused(Box::new(refused)));
-        }
-        Ok(permit)
     }
 
     /// Strips proxy-only headers from a response, applies provider edits and counts it.

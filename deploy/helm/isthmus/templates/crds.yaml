@@ -184,6 +184,9 @@ spec:
                 dryRun:
                   description: Counts and logs requests over the limits instead of rejecting them.
                   type: boolean
+                homeRegion:
+                  description: The region that counts for all regions. If omitted, each region counts separately.
+                  type: string
                 descriptors:
                   description: Descriptors that group requests for counting. Each is evaluated independently.
                   type: array

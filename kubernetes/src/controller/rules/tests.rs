@@ -286,7 +286,7 @@ fn build_example_objects() -> BTreeMap<&'static str, Value> {
         ("FailoverPolicy", json!({"service": "pay", "mode": "nearest", "order": ["us"], "allowedRegions": ["eu", "us"],
             "deniedRegions": ["ap"], "localOnly": false, "maxRemotePercent": 50,
             "evidence": {"mode": "report", "errors": true, "latency": false, "capacity": true}, "weights": {"eu": 70, "us": 30}})),
-        ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "dryRun": true, "descriptors": [
+        ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "homeRegion": "eu", "dryRun": true, "descriptors": [
             {"key": "caller", "value": "x", "rate_limit": rate, "descriptors": [{"key": "path", "rate_limit": rate}]}]})),
         ("RequestPriority", json!({"selector": {"matchLabels": {"app": "pay"}}, "concurrent": 100, "classes": [{
             "name": "checkout", "from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web"]}}],

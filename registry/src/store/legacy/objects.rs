@@ -79,6 +79,7 @@ fn rewrite_request_limit(body: &str) -> LegacyObjectRewrite {
         remove_bursts(spec);
         if let Some(fields) = spec.as_object_mut() {
             fields.remove("dryRun");
+            fields.remove("homeRegion");
         }
     }
     match limit == original {

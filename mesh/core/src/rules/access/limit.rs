@@ -12,7 +12,7 @@ use super::{
     term::{find_remote_ip, strip_authority},
 };
 use crate::{
-    model::{Labels, TenantQuota},
+    model::{Labels, RegionId, TenantQuota},
     rules::{SpecField, StringMatcher},
     spiffe::SpiffeId,
 };
@@ -30,6 +30,9 @@ pub struct RequestLimitSpec {
     pub headers: HeaderMap,
     /// Dry run: requests over the limit are counted and logged, but not rejected.
     pub is_dry: bool,
+    /// The region that counts for all regions. With `None`, each counts separately.
+    #[doc(hidden)]
+    pub home_region: Option<RegionId>,
 }
 
 /// A rate limit descriptor, which defines the requests that share a counter.
@@ -168,6 +171,7 @@ pub(in crate::rules) fn read_request_limit(spec: &SpecField<'_>) -> RequestLimit
         targets,
         descriptors: descriptors.read_items(read_descriptor),
         is_dry: spec.get("dryRun").flag(),
+        home_region: spec.get("homeRegion").parse(),
         ..RequestLimitSpec::default()
     }
 }

@@ -106,7 +106,7 @@ pub(super) fn rewrite_external_authorization(root: &FieldWithErrors<'_>) -> Opti
 /// Fail-closed RequestLimit: an unreadable key or value matches every request, and an unreadable rate admits none.
 /// A dry run stays a dry run.
 pub(super) fn rewrite_request_limit(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
-    let outline = PartlyParsedPolicy::analyze(root, &["descriptors", "dryRun"])?;
+    let outline = PartlyParsedPolicy::analyze(root, &["descriptors", "dryRun", "homeRegion"])?;
     let list = outline.spec.get("descriptors");
     let is_closed = outline.is_spec_unreadable || list.has_error();
     let kept = if is_closed {
@@ -115,6 +115,9 @@ pub(super) fn rewrite_request_limit(root: &FieldWithErrors<'_>) -> Option<(Value
         list.items().iter().map(rewrite_descriptor).collect()
     };
     let mut form = outline.with_selector(json!({ "descriptors": kept }));
+    if let Some(home) = outline.spec.get("homeRegion").value_if_valid() {
+        form["homeRegion"] = home.clone();
+    }
     if outline.spec.value["dryRun"] == true {
         form["dryRun"] = true.into();
     }

@@ -223,6 +223,7 @@ kind: RequestLimit
 metadata: {name: pay, namespace: shop}
 spec:
   selector: {matchLabels: {app: pay}}
+  homeRegion: eu
   dryRun: false
   descriptors:
   - key: method
