@@ -171,6 +171,16 @@ impl EdgeFilter {
         Ok(token)
     }
 
+    /// Applies only the rate limits, since a CORS preflight request has no credentials.
+    pub(super) async fn admit_preflight(
+        &self,
+        origin: ConnectionAttributes,
+        head: &request::Parts,
+    ) -> Result<Option<JwtClaims>, EdgeError> {
+        self.authorizer.check_rate_limits(&origin, head, None).await?;
+        Ok(None)
+    }
+
     /// Completes when a policy change denies a request that was allowed.
     pub(super) async fn wait_until_denied(
         &self,

@@ -201,6 +201,7 @@ impl EdgeHandler {
             Ok(()) if filter.has_policies() && !is_preflight => {
                 Box::pin(filter.admit_request(origin(), call, body, respond)).await
             }
+            Ok(()) if is_preflight => Box::pin(filter.admit_preflight(origin(), &call.head)).await,
             Ok(()) => Ok(None),
             Err(denial) => Err(denial.into()),
         };
