@@ -1,12 +1,15 @@
 //! Load shedding. The inbound proxy sees the requests of all clients, so it rejects those above the application's
 //! capacity, lowest priority first, and clients retry elsewhere.
 
+mod queue;
+
 use std::{
     borrow::Cow,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
     },
+    time::Duration,
 };
 
 use mesh::{
@@ -16,7 +19,12 @@ use mesh::{
 };
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+
+use self::queue::{PriorityQueue, QueuePosition};
+
+/// How often the first waiting request tries again. Nothing signals that the rate has refilled or a reservation ended.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The request rate and concurrency limits of one workload.
 pub(crate) struct LoadShedder {
@@ -26,6 +34,7 @@ pub(crate) struct LoadShedder {
     rps: AtomicU32,
     /// In-flight requests per client. Only used when there is a concurrency limit.
     concurrency: Mutex<ConcurrencyLimiter>,
+    queue: PriorityQueue,
 }
 
 /// Held while the application processes a request.
@@ -46,6 +55,7 @@ impl Drop for CapacityPermit<'_> {
     fn drop(&mut self) {
         if let Some(caller) = &self.caller {
             self.capacity.concurrency.lock().release(caller);
+            self.capacity.queue.wake_first();
         }
     }
 }
@@ -68,6 +78,7 @@ impl LoadShedder {
             since: clock::now(),
             rps: rps.into(),
             concurrency: Mutex::default(),
+            queue: PriorityQueue::default(),
         }
     }
 
@@ -91,20 +102,56 @@ impl LoadShedder {
             self.charge_rate_limit(100).map_err(OverloadError::RateExceeded)?;
             return Ok(self.new_permit(None));
         };
-        let permit = match rank.concurrency_limit() {
-            None => self.new_permit(None),
-            Some(limit) => {
-                let mut concurrency = self.concurrency.lock();
-                let Some(slot) = concurrency.try_acquire(&caller(), limit, self.since.elapsed()) else {
-                    return Err(OverloadError::PriorityShed(rank));
-                };
-                self.new_permit(Some(slot))
+        if self.queue.has_precedence_over(rank.percent()) {
+            return Err(OverloadError::PriorityShed(rank));
+        }
+        self.acquire_for_class(&rank, caller)
+            .ok_or(OverloadError::PriorityShed(rank))
+    }
+
+    /// Waits for capacity for up to the class's `maxWait`. Cancel safe.
+    pub(crate) async fn acquire(&self, rank: PriorityClass, caller: &str) -> Result<CapacityPermit<'_>, OverloadError> {
+        let entry = self.queue.push(rank.percent());
+        let admitted = async {
+            loop {
+                match entry.position() {
+                    QueuePosition::Evicted => return None,
+                    QueuePosition::Behind => entry.changed.notified().await,
+                    QueuePosition::First => {
+                        if let Some(permit) = self.acquire_for_class(&rank, || Cow::Borrowed(caller)) {
+                            return Some(permit);
+                        }
+                        // Try again in either case.
+                        let _ = timeout(RETRY_INTERVAL, entry.changed.notified()).await;
+                    }
+                }
             }
         };
-        match self.charge_rate_limit(rank.percent()) {
-            Ok(()) => Ok(permit),
-            Err(_) => Err(OverloadError::PriorityShed(rank)),
+        let permit = timeout(rank.max_wait(), admitted).await.ok().flatten();
+        permit.ok_or(OverloadError::PriorityShed(rank))
+    }
+
+    fn acquire_for_class<'a>(
+        &self,
+        rank: &PriorityClass,
+        caller: impl FnOnce() -> Cow<'a, str>,
+    ) -> Option<CapacityPermit<'_>> {
+        let slot = match rank.concurrency_limit() {
+            Some(limit) => Some(
+                self.concurrency
+                    .lock()
+                    .try_acquire(&caller(), limit, self.since.elapsed())?,
+            ),
+            None => None,
+        };
+        if self.charge_rate_limit(rank.percent()).is_ok() {
+            return Some(self.new_permit(slot));
         }
+        // Not through a permit: dropping one would make the first waiting request wake itself.
+        if let Some(slot) = &slot {
+            self.concurrency.lock().release(slot);
+        }
+        None
     }
 
     fn new_permit(&self, caller: Option<Arc<str>>) -> CapacityPermit<'_> {

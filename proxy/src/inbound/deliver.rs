@@ -21,7 +21,7 @@ use super::{
     InboundWorker, ServedPort,
     access::{ConnectionAttributes, apply_response_headers},
     application::ApplicationPool,
-    capacity::OverloadError,
+    capacity::{CapacityPermit, OverloadError},
     concurrency::{CallerClass, ConcurrencyPermit, Fallback, GateEntry, QueuedRequest},
     delivery_error::DeliveryError,
     fault,
@@ -142,8 +142,15 @@ impl InboundHandler {
             }
         };
         // The capacity permit is held until the response ends.
-        let permit = shared.capacity.try_acquire(rank, || self.origin.client_name());
-        let permit = permit.map_err(DeliveryError::Overloaded)?;
+        let permit = match shared.capacity.try_acquire(rank, || self.origin.client_name()) {
+            Ok(permit) => permit,
+            Err(OverloadError::PriorityShed(rank))
+                if caller.fallback == Fallback::None && !rank.max_wait().is_zero() =>
+            {
+                Box::pin(self.wait_for_capacity(rank, &mut body, respond)).await?
+            }
+            Err(error) => return Err(DeliveryError::Overloaded(error)),
+        };
         // A request rejected by load shedding or by a rate limit does not count against the other.
         if shared.authorizer.has_rate_limits() {
             let checked = Box::pin(
@@ -200,6 +207,21 @@ impl InboundHandler {
         let is_declared = shared.capacity.is_declared() || rank.is_some_and(|rank| rank.concurrency_limit().is_some());
         let applies = shared.settings.adaptive_concurrency && !is_declared && call.upgrade.is_none();
         applies.then(|| self.application.gate.enter(caller, call.kind()))
+    }
+
+    /// Waits until the request's class has capacity, its `maxWait` ends, or its client disconnects.
+    async fn wait_for_capacity(
+        &self,
+        rank: PriorityClass,
+        body: &mut impl ReadBody,
+        respond: &mut impl ResponseWriter,
+    ) -> Result<CapacityPermit<'_>, DeliveryError> {
+        let client = self.origin.client_name();
+        tokio::select! {
+            permit = self.local.shared.capacity.acquire(rank, &client) => permit.map_err(DeliveryError::Overloaded),
+            () = poll_fn(|cx| body.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
+            () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
+        }
     }
 
     /// Strips proxy-only headers from a response, applies provider edits and counts it.
@@ -327,7 +349,9 @@ impl InboundHandler {
                 } else if let DeliveryError::Overloaded(full) = &error {
                     head.headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
                     self.local.shared.authorizer.record_shed_request(full);
-                    if caller.fallback != Fallback::None && !matches!(full, OverloadError::PriorityShed(_)) {
+                    // The header asks the client to come back and wait if no other endpoint takes the request.
+                    let never_waits = matches!(full, OverloadError::PriorityShed(rank) if rank.max_wait().is_zero());
+                    if caller.fallback != Fallback::None && !never_waits {
                         head.headers
                             .insert(SPILLOVER, headers::spillover_value(Fallback::Healthy));
                     }

@@ -271,6 +271,9 @@ spec:
                     required: [name]
                     properties:
                       name: {type: string}
+                      maxWait:
+                        description: How long a request that no other endpoint can take waits for capacity, up to 60s.
+                        type: string
                       from:
                         description: Request sources, as in the rules of an AuthorizationPolicy.
                         type: array

@@ -289,7 +289,7 @@ fn build_example_objects() -> BTreeMap<&'static str, Value> {
         ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "homeRegion": "eu", "dryRun": true, "descriptors": [
             {"key": "caller", "value": "x", "rate_limit": rate, "descriptors": [{"key": "path", "rate_limit": rate}]}]})),
         ("RequestPriority", json!({"selector": {"matchLabels": {"app": "pay"}}, "concurrent": 100, "classes": [{
-            "name": "checkout", "from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web"]}}],
+            "name": "checkout", "maxWait": "1s", "from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web"]}}],
             "to": [{"operation": {"paths": ["/pay"]}}], "when": [{"key": "request.headers[x-batch]", "notValues": ["*"]}]}]})),
         ("ExternalAuthorization", json!({"address": "127.0.0.1:9191", "timeout": "1s", "failOpen": true})),
         ("Tenant", json!({"namespaces": ["shop"], "requestsPerSecond": 100, "burst": 200, "services": 10, "endpoints": 100})),

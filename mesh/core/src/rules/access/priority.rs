@@ -1,7 +1,7 @@
 //! RequestPriority, an Isthmus kind that defines which requests are shed first when a workload nears its capacity.
 //! Deterministic, no I/O.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     AccessRequest, MeshDomains, PolicyAction,
@@ -18,6 +18,8 @@ use crate::{
 const CLASS_STEP_PERCENT: u32 = 20;
 /// Maximum priority classes, so that the lowest still gets a nonzero share of the capacity.
 const CLASSES_MAX: usize = (100 / CLASS_STEP_PERCENT) as usize;
+/// A longer wait would hide an overload instead of absorbing a burst.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A parsed RequestPriority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,25 +28,30 @@ pub struct RequestPrioritySpec {
     pub selector: Labels,
     /// Maximum concurrent requests per replica. With `None`, only the capacity that the workload declares applies.
     concurrent: Option<u32>,
-    /// The priority classes and their match rules, most important first. Never empty.
-    classes: Vec<(Box<str>, PolicyRule)>,
+    /// The priority classes with their match rules and `maxWait`, most important first. Never empty.
+    classes: Vec<(Box<str>, PolicyRule, Duration)>,
 }
 
 /// Parses a RequestPriority's `spec`.
 pub(in crate::rules) fn read_request_priority(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> RequestPrioritySpec {
     let classes = spec.get("classes").required();
-    let mut read: Vec<(Box<str>, PolicyRule)> = Vec::new();
+    let mut read: Vec<(Box<str>, PolicyRule, Duration)> = Vec::new();
     for class in classes.items_up_to(CLASSES_MAX) {
         let name = class.get("name").required();
         let text = name.text().unwrap_or_default();
         if let Err(error) = ObjectId::check_name(text) {
             name.reject(error.to_string());
-        } else if read.iter().any(|(other, _)| **other == *text) {
+        } else if read.iter().any(|(other, ..)| **other == *text) {
             name.reject("is already the name of another class");
         }
         // Classes match as strictly as ALLOW rules, since they grant a privilege.
         let rule = read_rule(&class, &PolicyAction::Allow, &metadata.namespace, &[]);
-        read.push((text.into(), rule));
+        let field = class.get("maxWait");
+        let max_wait = field.duration().unwrap_or_default();
+        if max_wait > WAIT_MAX {
+            field.reject("is longer than 60s; lower it");
+        }
+        read.push((text.into(), rule, max_wait));
     }
     if classes.is_some() && read.is_empty() {
         classes.reject("is empty; name the most important class first");
@@ -73,12 +80,19 @@ impl PriorityClass {
         mesh: &MeshDomains,
     ) -> Self {
         let mut classes = priorities.classes.iter();
-        let at = classes.position(|(_, rule)| rule.matches(call, mesh, true));
+        let at = classes.position(|(_, rule, _)| rule.matches(call, mesh, true));
         Self {
             object: Arc::clone(object),
             priorities: Arc::clone(priorities),
             at: at.unwrap_or(priorities.classes.len() - 1),
         }
+    }
+
+    /// How long a request may wait for capacity. Zero if it is shed immediately.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn max_wait(&self) -> Duration {
+        self.priorities.classes[self.at].2
     }
 
     /// The percentage of the capacity that this class may use.
@@ -159,6 +173,11 @@ mod tests {
     fn invalid_specs_are_rejected() {
         let named = |names: &[&str]| names.iter().map(|name| json!({"name": name})).collect::<Value>();
         for (spec, path, error) in [
+            (
+                json!({"classes": [{"name": "a", "maxWait": "2m"}]}),
+                "spec.classes[0].maxWait",
+                "60s",
+            ),
             (json!({}), "spec.classes", "missing"),
             (json!({"classes": []}), "spec.classes", "empty"),
             (json!({"classes": [{}]}), "spec.classes[0].name", "missing"),

@@ -244,6 +244,7 @@ spec:
   concurrent: 10
   classes:
   - name: first
+    maxWait: 1s
     from: [{source: {namespaces: [shop]}}]
     to: [{operation: {paths: [/a]}}]
     when: [{key: "request.headers[x-a]", values: [a]}]
