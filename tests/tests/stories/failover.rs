@@ -1,9 +1,10 @@
 //! Clients see almost no failures when a workload, all workloads of a region or a whole region dies.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tests::{TestFederation, TestSidecar, TestSidecarSpec, eventually};
 
-/// Makes `times` sequential calls and starts `event` after the first tenth. Returns the names of the responders and the
-/// errors.
+/// Calls before and during `event`, and `times` more after it. Returns the names of the responders and the errors.
 async fn call_during_event(
     web: &TestSidecar,
     times: usize,
@@ -12,8 +13,14 @@ async fn call_during_event(
     let (mut names, mut failed) = (Vec::new(), Vec::new());
     let (begin, began) = tokio::sync::oneshot::channel();
     let mut begin = Some(begin);
+    let is_over = AtomicBool::new(false);
     let calling = async {
-        for at in 0..times {
+        let mut left = times;
+        for at in 0.. {
+            left -= usize::from(is_over.load(Ordering::Relaxed));
+            if left == 0 {
+                break;
+            }
             if at == times / 10 {
                 // Cannot fail: the receiver is waiting.
                 let _ = begin.take().unwrap().send(());
@@ -27,6 +34,7 @@ async fn call_during_event(
     let happening = async {
         began.await.unwrap();
         event.await;
+        is_over.store(true, Ordering::Relaxed);
     };
     futures_util::future::join(calling, happening).await;
     (names, failed)
