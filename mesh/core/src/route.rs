@@ -61,12 +61,12 @@ pub use policy::{
     find_affinity_timeout, find_effective_policy, find_subset, has_session_affinity, requires_istio_mutual,
 };
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
-#[doc(hidden)]
-pub use review::upgrade::warn_about_new_effects;
 pub use review::{
     ObjectReviewer, explain_blocked_rollout, explain_ineffective, find_competing_router, find_excluded_services,
     find_indirectly_routed_services, find_unknown_regions, list_overridden_objects, review_object,
 };
+#[doc(hidden)]
+pub use review::{destinations::explain_unreachable_host, upgrade::warn_about_new_effects};
 pub(crate) use table::IngressCompiler;
 pub use table::claim::find_route_conflicts;
 pub use table::delegate::{find_delegation_partners, find_required_exports, merge_delegated_rules};

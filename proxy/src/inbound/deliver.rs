@@ -13,7 +13,7 @@ use http::{HeaderValue, Method, header::RETRY_AFTER, response};
 use mesh::{
     identity::SpiffeId,
     model::ServiceName,
-    rules::access::{JwtClaims, PriorityClass},
+    rules::access::PriorityClass,
     traffic::{AttemptOutcome, Reason},
 };
 

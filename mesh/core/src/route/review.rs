@@ -2,7 +2,7 @@
 //! conflicting routes. Shared by `isthmus lint`, which sees only some files, and the registry, which sees all objects.
 //! Deterministic, no I/O.
 
-mod destinations;
+pub(super) mod destinations;
 mod guardrails;
 mod regions;
 mod routes;

@@ -128,9 +128,10 @@ impl RouteBuilder {
         let policy = route::find_effective_policy(entry, view, &target, client);
         let traffic_policy = cache.policy_state(&target, policy);
         let built_from = (Arc::clone(service), Arc::clone(entry));
+        let fallbacks = route::list_fallbacks(view, &target, client);
         let tables = kept.iter().map(|kept| &kept.table).chain([&newest]);
         let others = tables.flat_map(RouteTable::referenced_services);
-        let fallbacks = route::list_fallbacks(view, &target, client);
+
         let named = route::FailoverPolicies::for_service(view, &target.service)
             .fallback()
             .iter()

@@ -169,7 +169,7 @@ impl AdminHandler {
         }
         if !state.has_large_records() && legacy::needs_legacy_rewrite(id.kind(), &body) {
             let (path, cause) = match id.kind() {
-                "RequestLimit" => ("spec", "burst or dryRun"),
+                "RequestLimit" => ("spec", "burst, dryRun or homeRegion"),
                 _ => ("spec.rules", "an empty list or a pseudo-header"),
             };
             let fix = "finish the upgrade of the registry nodes first";

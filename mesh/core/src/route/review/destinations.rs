@@ -12,6 +12,7 @@ use crate::{
         FieldFinding, ParsedObject, RouteDestination, RouteMergeMode, RouteSet, RuleHost, Spec,
         access::is_root_namespace,
     },
+    view::View,
 };
 
 impl ObjectReviewer<'_> {
@@ -111,20 +112,7 @@ impl ObjectReviewer<'_> {
             RuleHost::Outside(name) => !name.contains(' '),
             RuleHost::Wildcard(_) => false,
         };
-        let parent = routes.parents.first().map(|it| &it.host);
-        if !is_external || routes.parents.len() == 1 && parent == Some(&to.host) {
-            return None;
-        }
-        let client = ClientAttributes::in_namespace(Some(id.namespace()));
-        let service = parent.and_then(RuleHost::service);
-        let called = service.and_then(|name| Some(self.view.service(name)?.0.ports.first()?.number));
-        let resolver = ExternalResolver {
-            policies: service
-                .map(|name| FailoverPolicies::for_service(self.view, name))
-                .unwrap_or_default(),
-            ..ExternalResolver::new(self.view, id, &client, called.or(parent.map(|_| 80)))
-        };
-        let problem = resolver.resolve(to).err()?;
+        let problem = is_external.then(|| explain_unreachable_host(self.view, id, routes, to))??;
         Some(format!("{} cannot be reached, so {effect}: {problem}", to.host))
     }
 
@@ -197,4 +185,28 @@ impl ObjectReviewer<'_> {
             Some(FieldFinding::warning("spec.hosts", text))
         })
     }
+}
+
+/// Says why a route cannot reach a destination that is no registered service.
+#[must_use]
+pub fn explain_unreachable_host(
+    view: &View,
+    id: &ObjectId,
+    routes: &RouteSet,
+    to: &RouteDestination,
+) -> Option<&'static str> {
+    let parent = routes.parents.first().map(|it| &it.host);
+    if matches!(to.host, RuleHost::Wildcard(_)) || routes.parents.len() == 1 && parent == Some(&to.host) {
+        return None;
+    }
+    let client = ClientAttributes::in_namespace(Some(id.namespace()));
+    let service = parent.and_then(RuleHost::service);
+    let called = service.and_then(|name| Some(view.service(name)?.0.ports.first()?.number));
+    let resolver = ExternalResolver {
+        policies: service
+            .map(|name| FailoverPolicies::for_service(view, name))
+            .unwrap_or_default(),
+        ..ExternalResolver::new(view, id, &client, called.or(parent.map(|_| 80)))
+    };
+    resolver.resolve(to).err()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh::{
     model::{Labels, ServiceName, View},
-    route::{ClientAttributes, find_subset},
+    route::{ClientAttributes, explain_unreachable_host, find_subset},
     rules::{
         ParsedObject, RouteBackend, Spec, TrafficKind,
         access::{PolicyAction, PolicyWorkload, find_workload_objects, group_by_workload},
@@ -103,30 +103,30 @@ fn list_backend_problems(view: &View, parsed: &ParsedObject) -> Vec<(TrafficKind
     };
     let backends = list_backends(parsed).into_iter();
     backends
-        .filter_map(|(traffic, it)| Some((traffic, describe_problem(view, it, &client)?)))
+        .filter_map(|(traffic, it)| Some((traffic, describe_problem(view, parsed, it, &client)?)))
         .collect()
 }
 
-fn describe_problem(view: &View, backend: &RouteBackend, client: &ClientAttributes) -> Option<String> {
-    if is_backend_missing(view, backend) {
-        return Some(format!("service {}, which is not registered", backend.to.host));
+fn describe_problem(
+    view: &View,
+    parsed: &ParsedObject,
+    backend: &RouteBackend,
+    client: &ClientAttributes,
+) -> Option<String> {
+    let host = &backend.to.host;
+    if host.service().is_none_or(|it| view.service(it).is_none()) {
+        let problem = explain_unreachable_host(view, &parsed.object.id, parsed.rule.routes()?, &backend.to)?;
+        return Some(match host.service() {
+            Some(_) => format!("service {host}, which is not registered"),
+            None => format!("{host}: {problem}"),
+        });
     }
     let (service, name) = (backend.to.host.service()?, backend.to.subset.as_deref()?);
     let (_, entry) = view.service(service)?;
-    let problem = match find_subset(entry, view.region(), service, client, name) {
+    let problem = match find_subset(entry, view, service, client, name) {
         None => "no DestinationRule defines",
-        Some(subset) if entry.endpoints.values().any(|it| it.labels.has_all(&subset.labels)) => return None,
+        Some(subset) if entry.endpoints.values().any(|it| it.is_in_subset(&subset.labels)) => return None,
         Some(_) => "has no endpoints",
     };
     Some(format!("subset {name} of {service}, which {problem}"))
-}
-
-/// Whether the backend names a service that is neither registered nor a ServiceEntry's host.
-fn is_backend_missing(view: &View, backend: &RouteBackend) -> bool {
-    let Some(service) = backend.to.host.service().filter(|it| view.service(it).is_none()) else {
-        return false;
-    };
-    let name = service.to_string();
-    let mut rules = view.objects().map(|parsed| &parsed.rule);
-    !rules.any(|rule| matches!(rule, Spec::Outside(entry) if entry.hosts.iter().any(|host| **host == *name)))
 }
