@@ -49,11 +49,12 @@ class Site(Mesh):
                 done.result()
         self.reset()
 
-    def put(self, *objects: Json) -> None:
-        """Applies objects in `eu` until the next reset."""
-        self.apply("eu", objects)
+    def put(self, *objects: Json) -> str:
+        """Applies objects in `eu` until the next reset, and returns the output."""
+        output = self.apply("eu", objects)
         for item in objects:
             self._objects["{apiVersion} {kind} {metadata[namespace]}/{metadata[name]}".format(**item)] = item
+        return output
 
     def delete(self, *objects: Json) -> None:
         self.cli("eu", "delete", "-f", "-", stdin="\n---\n".join(map(json.dumps, objects)))

@@ -75,9 +75,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    return run_in_one_site(args, GROUPS)
+
+
+def run_in_one_site(args: argparse.Namespace, groups: Groups[Site]) -> int:
     require_tools("nft", "openssl")
-    checks = {name: check for group in GROUPS.values() for name, check in group.items()}
-    names, passed = select_checks(args.only or "default", GROUPS), 0
+    checks = {name: check for group in groups.values() for name, check in group.items()}
+    names, passed = select_checks(args.only or "default", groups), 0
     with Site(args.isthmus, args.directory) as site:
         site.start()
         for name in names:

@@ -1,0 +1,86 @@
+"""Another service or subset serves while no region can."""
+
+from differential.checks import eventually, expect
+from differential.istio_tasks.applications import Application
+from differential.istio_tasks.client import Request, expect_always, expect_outcomes
+from differential.istio_tasks.objects import (
+    ISTHMUS,
+    VERSIONS,
+    build_destination,
+    build_destination_rule,
+    build_object,
+    build_virtual_service,
+    route_to,
+)
+from differential.istio_tasks.site import CATALOG, Site
+from differential.mesh import Daemon, Service, allocate_port
+
+NGINX = """daemon off; master_process off; pid {directory}/{name}.pid; error_log stderr; events {{}}
+http {{
+    access_log {directory}/{name}.access;
+    server {{ listen 127.0.0.1:{port}; add_header x-served-by {name}; return 200; }}
+}}"""
+
+
+def start_nginx(site: Site, name: str, port: int) -> Daemon:
+    config = NGINX.format(directory=site.directory, name=name, port=port)
+    return site.start_program(f"{name}.conf", port, config, "nginx", "-e", "stderr", "-c")
+
+
+def check_subset(site: Site) -> None:
+    subsets = [*VERSIONS["spec"]["subsets"], {"name": "next", "labels": {"version": "next"}}]
+    rules = [route_to("catalog", subset="next")]
+    site.put(
+        build_destination_rule("catalog", subsets=subsets), build_virtual_service("catalog", http=rules, tcp=rules)
+    )
+    expect_outcomes("an empty subset", (Request(CATALOG), 503))
+    fallback = [{"service": "missing"}, {"subset": "old"}]
+    assert "this fallback is skipped" in site.put(
+        build_object(ISTHMUS, "FailoverPolicy", "catalog", service="catalog", fallback=fallback)
+    )
+    expect_always("its fallback", (Request(CATALOG), "old"), (Request(f"{CATALOG}:7000"), "old"))
+
+
+def check_maintenance_page(site: Site) -> None:
+    ports = {name: allocate_port() for name in ("eu", "us", "sorry")}
+    servers = {name: start_nginx(site, name, port) for name, port in ports.items()}
+    site.start_proxy("eu", "sorry", "shop", services=[Service("sorry", 8080, ports["sorry"])])
+    for region in ("eu", "us"):
+        site.start_proxy(region, "pay", "shop", services=[Service("pay", 80, ports[region])])
+    site.put(build_object(ISTHMUS, "FailoverPolicy", "pay", service="pay", fallback=[{"service": "sorry"}]))
+    assert "its fallback sorry.shop is ready" in site.cli("eu", "why", "pay.shop")
+    site.export("us", "pay.shop")
+    request = Request("http://pay.shop.svc.cluster.local", method="POST")
+    expect_outcomes("both", (request, "eu"), (Request("http://pay.shop.svc.us.region.isthmus"), "us"))
+
+    def call() -> set[object]:
+        return {request.fetch_outcome() for _ in range(50)}
+
+    site.kill(servers["eu"])
+    expect("while one region serves", call(), {"us"})
+    expect("requests for the page", (site.directory / "sorry.access").read_text(), "")
+    site.kill(servers["us"])
+    expect("while none does", call(), {"sorry"})
+    expect("one region by name", Request("http://pay.shop.svc.us.region.isthmus").fetch_outcome(), 503)
+    start_nginx(site, "us", ports["us"])
+    eventually("after the repair", call, {"us"})
+
+
+def check_flagger(site: Site) -> None:
+    """Has the Services and the route that Flagger creates. Only `cart` is exported."""
+    proxies = {}
+    for region in ("eu", "us"):
+        ports = [{"name": "http", "port": 80, "targetPort": Application(region).port}]
+        apps = {"cart": "cart-primary", "cart-primary": "cart-primary", "cart-canary": "cart"}
+        selectors = [
+            build_object(ISTHMUS, "ServiceSelector", name, selector={"app": app}, ports=ports)
+            for name, app in apps.items()
+        ]
+        split = [build_destination("cart-primary") | {"weight": 100}, build_destination("cart-canary") | {"weight": 0}]
+        site.apply(region, [*selectors, build_virtual_service("cart", http=[{"route": split}])])
+        proxies[region] = site.start_proxy(region, "cart", "shop", labels={"app": "cart-primary"})
+    site.export("us", "cart.shop")
+    request = Request("http://cart.shop.svc.cluster.local")
+    expect_always("at home", (request, "eu"))
+    site.kill(proxies["eu"])
+    expect_always("failover", (request, "us"))
