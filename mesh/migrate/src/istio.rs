@@ -109,7 +109,7 @@ pub(crate) fn report(input: &Input<'_>) {
 fn report_object(source: &Source) {
     let mut object = source.root().raw().clone();
     let alternative = match source.kind() {
-        "WasmPlugin" => Some("use an ExternalAuthorization or a VirtualService"),
+        "WasmPlugin" | "TrafficExtension" => Some("use an ExternalAuthorization or a VirtualService"),
         "ProxyConfig" => Some("use the Helm values and the isthmus.dev/proxy-… annotations"),
         "WorkloadGroup" => Some("a machine joins with `isthmus token` and `isthmus proxy`"),
         _ => None,

@@ -56,6 +56,9 @@ impl<'a> ExternalResolver<'a> {
         if Some(self.route.region()) != self.view.region() {
             return Err("a peer's rule cannot lead out of the mesh; apply a rule in this region");
         }
+        if to.host.lacks_namespace() {
+            return Err("it has no namespace; write <name>.<namespace>");
+        }
         let host = to.host.to_string();
         let is_service = to.host.service().is_some_and(|name| self.view.service(name).is_some());
         let entry = if is_service {

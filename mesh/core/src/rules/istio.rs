@@ -7,3 +7,6 @@ pub(super) mod sidecar;
 pub mod telemetry;
 pub(super) mod virtual_service;
 pub(super) mod workload_entry;
+
+#[cfg(test)]
+mod tests;

@@ -149,6 +149,9 @@ fn read_issuer(rule: &SpecField<'_>) -> Option<JwtRule> {
 
 fn read_jwks_source(rule: &SpecField<'_>, issuer: Option<&str>) -> Option<JwksSource> {
     let (given, at) = (rule.get("jwks"), rule.get("jwksUri"));
+    let alias = rule.get("jwks_uri");
+    alias.reject_if_combined(&at);
+    let at = alias.present().unwrap_or(at);
     at.reject_if_combined(&given);
     if let Some(text) = given.text() {
         let set: Option<Value> = serde_json::from_str(text).ok();

@@ -26,9 +26,18 @@ const ZIPKIN_ADDON: &str = "http://zipkin.istio-system:9411/api/v2/spans";
 const TAGS_MAX: usize = 32;
 const TAG_NAME_BYTES_MAX: usize = 128;
 
-/// Parses a Telemetry object.
-pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &ObjectMetadata) -> TelemetrySpec {
+/// Parses a Telemetry object. Returns `None` if it applies to no proxy.
+pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<TelemetrySpec> {
     let spec = object.get("spec");
+    if let Some(targets) = spec
+        .get("targetRefs")
+        .present()
+        .or_else(|| spec.get("targetRef").present())
+    {
+        targets.warn("is not supported, so the object has no effect; choose proxies by selector.matchLabels");
+        spec.mark_all_read();
+        return None;
+    }
     let selector = read_selector(&spec);
     let collector = object.get("metadata").get("annotations").get(COLLECTOR_ANNOTATION);
     let mut read = TelemetrySpec {
@@ -65,7 +74,7 @@ pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &Object
             read.merge(read_reporter_sides(&change), &read_metrics_override(&change));
         }
     }
-    read
+    Some(read)
 }
 
 /// Parses a collector's address. Its path and port select the protocol: OTLP over gRPC or HTTP, or Zipkin.

@@ -11,6 +11,7 @@ mod unreachable;
 
 use std::sync::Arc;
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderValue, StatusCode};
 
 use self::{
@@ -82,7 +83,7 @@ fn infer_host(rules: &[Arc<RouteRule>]) -> Option<RouteParent> {
         return None;
     };
     let host = host.clone();
-    Some(RouteParent { host, port: None })
+    (!host.lacks_namespace()).then_some(RouteParent { host, port: None })
 }
 
 fn read_delegate(field: &SpecField<'_>, own: &Namespace) -> Option<RouteDelegate> {
@@ -155,8 +156,7 @@ fn find_written_fields(rule: &SpecField<'_>) -> WrittenFields {
     WrittenFields {
         headers: has("headers"),
         mirror,
-        // Without `mirror`, these must stay unread so that they are reported.
-        mirror_percent: mirror && (has("mirrorPercentage") || has("mirrorPercent")),
+        mirror_percent: mirror && (has("mirrorPercentage") || has("mirrorPercent") || has("mirror_percent")),
     }
 }
 
@@ -185,10 +185,15 @@ fn read_redirect(field: &SpecField<'_>) -> HttpRedirect {
 
 fn read_direct_response(field: &SpecField<'_>) -> Option<DirectResponse> {
     let body = field.get("body");
-    body.get("bytes")
-        .reject_if_present("is not supported; give the text as string");
+    let (text, bytes) = (body.get("string"), body.get("bytes"));
+    bytes.reject_if_combined(&text);
+    let decoded = bytes.text().and_then(|encoded| {
+        let decoded = bytes.ok_or_reject(STANDARD.decode(encoded).map_err(|_| "is not base64"))?;
+        let warn = |_| bytes.warn("is not UTF-8 text, so the response has no body");
+        String::from_utf8(decoded).map_err(warn).ok()
+    });
     Some(DirectResponse {
-        body: body.get("string").text().unwrap_or_default().into(),
+        body: text.text().or(decoded.as_deref()).unwrap_or_default().into(),
         status: read_status(&field.get("status").required(), 200..=599)?,
     })
 }

@@ -5,11 +5,13 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use crate::{
     model::{ClusterId, DirectTls, LABELS_MAX, Labels, Zone, check_direct_address},
-    rules::{ObjectMetadata, SelectedPort, SpecField, TargetPort},
+    rules::{ObjectMetadata, SelectedPort, SpecField, TargetPort, matching::host::parse_host_pattern},
 };
 
 /// The limit of an endpoint's labels.
 const LABEL_BYTES_MAX: usize = 256;
+/// An endpoint weighs at most ten times the default.
+const WEIGHT_MAX: u32 = 10;
 
 /// A parsed WorkloadEntry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +40,7 @@ impl WorkloadEntrySpec {
     }
 }
 
-/// Parses a WorkloadEntry.
+/// Parses a WorkloadEntry. Returns `None` if it is invalid or has no effect.
 pub(in crate::rules) fn read_workload_entry(
     spec: &SpecField<'_>,
     metadata: &ObjectMetadata,
@@ -62,7 +64,12 @@ pub(in crate::rules) fn read_workload_entry(
         "has no effect: the workload is called without mutual TLS; to give it an identity, run a proxy next to it",
     );
     // As in Istio, a missing weight or 0 counts as 1, which is also the weight of a pod.
-    let weight = spec.get("weight").integer_in(0..=10_u32).unwrap_or(1).max(1) * 100;
+    let weight = spec.get("weight").integer_in(0..=u32::MAX).unwrap_or(1);
+    if weight > WEIGHT_MAX {
+        spec.get("weight")
+            .warn(format!("counts as {WEIGHT_MAX}, the maximum; scale the weights down"));
+    }
+    let weight = weight.clamp(1, WEIGHT_MAX) * 100;
     let tls = DirectTls::from_annotations(|key| metadata.annotations.get(key));
     let (ports, cluster) = (ports.collect(), spec.get("network").parse());
     Some(WorkloadEntrySpec {
@@ -78,6 +85,11 @@ pub(in crate::rules) fn read_workload_entry(
 
 fn read_address(field: &SpecField<'_>) -> Option<IpAddr> {
     let Ok(address) = field.text()?.parse() else {
+        let text = field.text()?;
+        if parse_host_pattern(text).is_ok() && text.contains(char::is_alphabetic) && !text.contains('*') {
+            field.warn("is a host name, so the entry gets no traffic; write an IP address, or a ServiceEntry");
+            return None;
+        }
         return field.reject_as_none("is not an IP address; for a host name, write a ServiceEntry");
     };
     field.ok_or_reject(check_direct_address(address).map(|()| address))
@@ -129,9 +141,9 @@ mod tests {
     }
 
     #[test]
-    fn workload_entry_rejects_names_and_addresses_of_the_client_itself() {
+    fn workload_entry_rejects_malformed_addresses_and_addresses_of_the_client_itself() {
         for address in [
-            "db.example.com",
+            "10.0.0.256",
             "unix:///run/db",
             "127.0.0.1",
             "::ffff:127.0.0.1",

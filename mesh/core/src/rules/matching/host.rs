@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 
 use crate::{
     model::{Namespace, ServiceName},
-    names::host::{NameError, SERVICE_SUFFIXES, parse_host_name},
+    names::host::{NameError, SERVICE_SUFFIXES, parse_host_name, strip_service_suffix},
     rules::SpecField,
 };
 
@@ -28,6 +28,11 @@ impl RuleHost {
             Self::Service(name) => Some(name),
             Self::Outside(_) | Self::Wildcard(_) => None,
         }
+    }
+
+    /// Whether this is a name such as `data.svc.cluster.local`, which is neither a service nor outside the mesh.
+    pub(crate) fn lacks_namespace(&self) -> bool {
+        matches!(self, Self::Outside(name) if lacks_namespace(name))
     }
 
     /// Whether this destination is the external host that a client called, which is also what a wildcard means there.
@@ -88,11 +93,20 @@ pub fn read_host(field: &SpecField<'_>, own: &Namespace) -> Option<RuleHost> {
     match parse_host_name(text, own) {
         Ok(name) if name.region.is_none() => Some(RuleHost::Service(name.service)),
         Err(NameError::Foreign(_)) if is_dns_name(&lower) => Some(RuleHost::Outside(lower.into())),
+        Err(_) if is_dns_name(&lower) && lacks_namespace(&lower) => {
+            field.warn("has no namespace: it names no service, and only a Gateway can serve it as a host");
+            Some(RuleHost::Outside(lower.into()))
+        }
         Ok(_) => field.reject_as_none(format!(
             "{text} names one region; write the service, <name>.<namespace>"
         )),
         Err(error) => field.reject_as_none(error.to_string()),
     }
+}
+
+fn lacks_namespace(name: &str) -> bool {
+    let stem = strip_service_suffix(name);
+    stem != name && !stem.contains('.')
 }
 
 /// Parses a host that clients of an ingress ask for: a name, `*.example.com` or `*`.

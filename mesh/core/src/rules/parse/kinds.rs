@@ -82,7 +82,8 @@ const DEFINITIONS: &[KindDefinition] = &[
     define_kind("ServiceEntry", "se", &[ISTIO_NETWORKING], WATCHED,
         |_, spec, meta| Some(Spec::Outside(service_entry::read_service_entry(spec, meta)))),
     define_kind("WorkloadEntry", "we", &[ISTIO_NETWORKING], WATCHED,
-        |_, spec, meta| Some(Spec::WorkloadEntry(workload_entry::read_workload_entry(spec, meta)?.into()))),
+        |_, spec, meta| Some(workload_entry::read_workload_entry(spec, meta)
+            .map_or(Spec::Nothing, |entry| Spec::WorkloadEntry(entry.into())))),
     define_kind("EgressPolicy", "egress", &[ISTHMUS], WATCHED | PROTECTS,
         |_, spec, _| egress::read_egress_policy(spec).map(Spec::Egress)),
     define_kind("FailoverPolicy", "failover", &[ISTHMUS], WATCHED | PROTECTS,
@@ -102,7 +103,8 @@ const DEFINITIONS: &[KindDefinition] = &[
     define_kind("RequestPriority", "rp", &[ISTHMUS], WATCHED | PROTECTS,
         |_, spec, meta| Some(Spec::Priorities(priority::read_request_priority(spec, meta).into()))),
     define_kind("Telemetry", "telemetry", &["telemetry.istio.io"], WATCHED,
-        |object, _, meta| Some(Spec::Telemetry(telemetry::read_telemetry(object, meta).into()))),
+        |object, _, meta| Some(telemetry::read_telemetry(object, meta)
+            .map_or(Spec::Nothing, |read| Spec::Telemetry(read.into())))),
     define_kind("EnvoyFilter", "ef", &[ISTIO_NETWORKING], WATCHED,
         |_, spec, _| Some(foreign::read_envoy_filter(spec))),
     define_kind("Gateway", "gw", &[ISTIO_NETWORKING, GATEWAY_API], PLAIN,

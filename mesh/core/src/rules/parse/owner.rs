@@ -16,7 +16,7 @@ pub enum ObjectOwner {
     Isthmus,
     /// Another system. The object is skipped without validation, with this warning.
     Other(String),
-    /// Probably a misspelling of one of our kinds. It is rejected with this error.
+    /// A likely misspelling of one of our kinds, or a protection that we cannot enforce. It is rejected with this error.
     Unknown(String),
 }
 
@@ -44,6 +44,24 @@ impl ObjectOwner {
             || (group, kind) == ISTIO_OPERATOR
         {
             return Self::Isthmus;
+        }
+        match (group, kind) {
+            ("networking.istio.io", "WorkloadGroup") => {
+                return skipped("a machine joins with `isthmus token` and `isthmus proxy`");
+            }
+            ("networking.istio.io", "ProxyConfig") => {
+                return skipped("configure proxies with Helm values or annotations");
+            }
+            ("extensions.istio.io", "WasmPlugin" | "TrafficExtension") => {
+                return match object["spec"]["phase"].as_str() {
+                    None | Some("UNSPECIFIED" | "UNSPECIFIED_PHASE" | "STATS") => skipped("proxies run no Wasm or Lua"),
+                    Some(phase) => Self::Unknown(format!(
+                        "{kind} in phase {phase} may protect workloads, and proxies run no Wasm or Lua; replace it \
+                         with a RequestAuthentication or an AuthorizationPolicy"
+                    )),
+                };
+            }
+            _ => {}
         }
         let similar = find_similar_kind(kind);
         let is_close =
@@ -144,7 +162,7 @@ mod tests {
             ("isthmus.io/v1", "EgressPolicy"),
             ("isthmus.dev/v1", "Egress"),
             ("gateway.networking.k8s.io/v1", "HTPRoute"),
-            ("extensions.istio.io/v1alpha1", "WasmPlugin"),
+            ("extensions.istio.io/v1alpha1", "WasmPlugins"),
             ("v1", "List"),
         ] {
             let object = json!({"apiVersion": version, "kind": kind, "metadata": {"name": "pay"}});

@@ -41,6 +41,18 @@ pub(super) fn read_locality_settings(field: &SpecField<'_>) -> LocalityLbSetting
     }
 }
 
+/// `zoneAwareLbSetting` asks for the same tiers: the client's zone, its region, and then other regions.
+pub(super) fn read_zone_aware_settings(field: &SpecField<'_>) -> LocalityLbSettings {
+    field.warn_keys(
+        &["minClusterSize"],
+        "has no effect: zones are preferred with any number of endpoints",
+    );
+    field
+        .get("distribute")
+        .reject_if_present("belongs in localityLbSetting");
+    read_locality_settings(field)
+}
+
 fn read_distribute_item(item: &SpecField<'_>) -> Option<(LocalityPattern, LocalityWeights)> {
     let (from, to) = (item.get("from"), item.get("to"));
     from.reject_if_absent("is missing");

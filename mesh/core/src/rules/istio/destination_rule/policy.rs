@@ -65,6 +65,11 @@ fn read_load_balancer(field: &SpecField<'_>) -> LoadBalancerSettings {
     let locality = field
         .get("localityLbSetting")
         .optional(locality::read_locality_settings);
+    let zone_aware = field.get("zoneAwareLbSetting");
+    if locality.is_some() {
+        zone_aware.warn_if_present("has no effect with localityLbSetting; choose one");
+    }
+    let locality = locality.or_else(|| zone_aware.optional(locality::read_zone_aware_settings));
     field
         .get("dynamicSubset")
         .warn_if_present("is not supported: name subsets here, and let a VirtualService choose between them");
@@ -121,6 +126,7 @@ fn read_consistent_hash(field: &SpecField<'_>) -> Option<ConsistentHashKey> {
     let named = [header.is_some(), cookie.is_some(), source.flag(), query.is_some()];
     match named.into_iter().filter(|is_named| *is_named).count() {
         1 => {}
+        0 if source.is_some() => source.warn("is false, so nothing is hashed: LEAST_REQUEST is used instead"),
         0 => field.reject("names no key; give it httpHeaderName, httpCookie, useSourceIp or httpQueryParameterName"),
         _ => field.reject("names several keys; choose one"),
     }
@@ -209,6 +215,10 @@ fn read_outlier_detection(field: &SpecField<'_>) -> OutlierDetectionSettings {
     if interval.duration().is_some() {
         interval.warn("has no effect: an endpoint is probed as soon as its ejection ends");
     }
+    field.warn_keys(
+        &["outlierDetectionHttpErrorCodes"],
+        "has no effect: every 5xx status counts as an error",
+    );
     let percent = |key| read_percent(&field.get(key));
     let consecutive = |key| field.get(key).integer::<u32>();
     let errors = consecutive("consecutive5xxErrors").unwrap_or(ERRORS_DEFAULT);
@@ -225,6 +235,10 @@ fn read_outlier_detection(field: &SpecField<'_>) -> OutlierDetectionSettings {
 }
 
 fn read_retry_budget(field: &SpecField<'_>) -> RetryBudgetSettings {
+    field.warn_keys(
+        &["budgetInterval"],
+        "has no effect: the budget is a share of the requests in flight",
+    );
     RetryBudgetSettings {
         share: read_percent(&field.get("percent")).unwrap_or(BasisPoints(2_000)),
         floor: field.get("minRetryConcurrency").integer().unwrap_or(RETRIES_DEFAULT),

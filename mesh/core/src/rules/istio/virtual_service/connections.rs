@@ -34,6 +34,12 @@ pub(super) fn read_tls_rules(rules: &SpecField<'_>, hosts: &SpecField<'_>, own: 
 pub(super) fn read_tcp_rules(rules: &SpecField<'_>, own: &Namespace) -> Vec<Arc<RouteRule>> {
     read_connection_rules(rules, TrafficKind::Tcp, own, |rule| {
         let tests = rule.get("match").items();
+        for test in &tests {
+            test.warn_keys(
+                &["sourceSubnet"],
+                "has no effect: clients match from any address; use sourceLabels",
+            );
+        }
         let tests = tests.iter().map(|field| RouteMatch {
             scope: read_scope(field, own),
             ..RouteMatch::default()

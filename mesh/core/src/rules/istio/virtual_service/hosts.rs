@@ -1,5 +1,7 @@
 //! Parses a VirtualService's `hosts`, which may not overlap. Deterministic, no I/O.
 
+use std::collections::HashSet;
+
 use crate::{
     model::Namespace,
     names::host::strip_service_suffix,
@@ -9,8 +11,13 @@ use crate::{
 /// Returns the hosts that proxies apply the rules to.
 pub(super) fn read_hosts(hosts: &SpecField<'_>, own: &Namespace, is_for_mesh: bool) -> Vec<RuleHost> {
     let mut read: Vec<RuleHost> = Vec::new();
+    let mut spellings = HashSet::new();
     for field in hosts.items() {
         let Some(host) = read_host(&field, own) else { continue };
+        // Gateways tell `pay` from `pay.shop.svc.cluster.local`, and read the hosts as they are written.
+        if host.lacks_namespace() || (spellings.insert(field.text()) && read.contains(&host)) {
+            continue;
+        }
         let overlaps = |other: &&RuleHost| host_covers(other, &host) || host_covers(&host, other);
         if let Some(other) = read.iter().find(overlaps) {
             field.reject(format!("is listed twice: {host} and {other} are for the same calls"));

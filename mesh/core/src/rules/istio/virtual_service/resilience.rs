@@ -186,13 +186,28 @@ pub(super) fn read_mirrors(rule: &SpecField<'_>, own: &Namespace) -> Vec<Request
     let mut mirrors = Vec::new();
     let mut add =
         |to: Option<_>, percent| mirrors.extend(to.zip(percent).map(|(to, percent)| RequestMirror { to, percent }));
+    let (percentage, old, alias) = (
+        rule.get("mirrorPercentage"),
+        rule.get("mirrorPercent"),
+        rule.get("mirror_percent"),
+    );
+    let (value, deprecated) = (
+        percentage.get("value"),
+        "is deprecated; write mirrorPercentage: {value: 10}",
+    );
+    alias.warn_if_present(deprecated);
+    let old = old.present().unwrap_or(alias);
+    for unused in [&percentage, &old]
+        .into_iter()
+        .filter(|it| it.is_some() && !one.is_some())
+    {
+        unused.warn_keep_checking("has no effect without mirror");
+    }
     if let Some(one) = one.present() {
-        let (percentage, old) = (rule.get("mirrorPercentage"), rule.get("mirrorPercent"));
-        let value = percentage.get("value");
         let percent = match (percentage.is_some(), old.is_some()) {
             (true, _) => read_percent_or_zero(&value),
             (false, true) => {
-                old.warn_keep_checking("is deprecated; write mirrorPercentage: {value: 10}");
+                old.warn_keep_checking(deprecated);
                 read_percent(&old)
             }
             (false, false) => Some(BasisPoints::ALL),

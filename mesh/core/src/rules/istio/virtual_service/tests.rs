@@ -61,7 +61,7 @@ fn invalid_top_level_fields_are_rejected() {
             "are for the same calls",
         ),
         (
-            json!({"hosts": ["pay", "pay.shop"], "http": http}),
+            json!({"hosts": ["pay", "pay"], "http": http}),
             "spec.hosts[1]",
             "are for the same calls",
         ),
