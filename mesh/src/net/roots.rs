@@ -106,7 +106,9 @@ impl ServerCertVerifier for ServerVerifier {
     signature_methods!();
 }
 
-fn load_file_certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+/// Loads the certificates of a PEM file.
+#[doc(hidden)]
+pub fn load_file_certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read_credential(file).map_err(|error| format!("{file}: {error}"))?;
     Ok(CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect())
 }

@@ -72,7 +72,7 @@ fn object_that_another_controller_may_use_is_never_rejected() {
     let with_secret = json!({"host": "api.example.com", "trafficPolicy": {"tls": tls}});
     let with_name = json!({"address": "vm.example.com"});
     for (object, expected) in [
-        (istio("DestinationRule", with_secret), "invalid_admitted"),
+        (istio("DestinationRule", with_secret), "valid"),
         (istio("WorkloadEntry", with_name), "valid"),
         (with("gateways", json!(["mesh"])), "rejected"),
         (with("gateways", json!(["mesh", "public"])), "invalid_admitted"),

@@ -6,7 +6,9 @@ use std::{
 };
 
 use super::{
-    RouteSource, RouteTable, RouteTarget, find_subset, matcher::resolve_target, policy::requires_istio_mutual,
+    RouteSource, RouteTable, RouteTarget, find_subset,
+    matcher::resolve_target,
+    policy::{policy_for_port, requires_istio_mutual},
 };
 use crate::{
     access::{EffectiveMtlsModes, objects_in_scope},
@@ -54,6 +56,9 @@ pub fn build_cluster_ip_entry(
     let needs_identity = selector.has_endpoint_tls
         || unloaded.needs_identity
         || requires_istio_mutual(&entry, view, (service, port, subset), &source.client)
+        || policy_for_port(&entry, view, (service, port, subset), &source.client)
+            .tls
+            .is_some()
         || has_server_policy(view, selector);
     // On a TCP port that admits plain text, TLS belongs to the application.
     let accepts_mutual_tls = target.protocol.is_http()
@@ -144,6 +149,7 @@ pub fn may_dial_cluster_ip(view: &View, source: &RouteSource, own: &Namespace, t
         || selector.has_endpoint_tls
         || RouteTable::compile(view, entry, &target, &source.client).has_rules()
         || requires_istio_mutual(entry, view, port, &source.client)
+        || policy_for_port(entry, view, port, &source.client).tls.is_some()
         || has_server_policy(view, selector))
 }
 
@@ -268,6 +274,7 @@ mod tests {
             (deny(labels("app", "pay")), false),
             (deny(labels("app", "web")), true),
             (policy(json!({"tls": {"mode": "ISTIO_MUTUAL"}})), false),
+            (policy(json!({"tls": {"mode": "SIMPLE"}})), false),
             (policy(json!({"loadBalancer": {"simple": "RANDOM"}})), true),
             (networking("VirtualService", routes), false),
         ] {

@@ -297,10 +297,7 @@ impl EgressRoutes {
             tls_namespace: tls_namespace.cloned(),
             endpoints,
             weights,
-            tls: tls.map(|tls| ClientTlsSettings {
-                server_name: tls.server_name.or_else(|| Some(host.as_str().into())),
-                ..tls
-            }),
+            tls: tls.map(|tls| self.add_default_names(tls, (host.as_str(), upstream_port), tls_namespace)),
             allowed_host: fallback.as_str().into(),
             is_redirected,
             port,

@@ -31,7 +31,7 @@ use crate::{
         local_reply::{DENIED_BY_RANGES, OutboundError},
         policy::retry_budget::RetryBudget,
         routing::state::{OutboundState, OutboundWorker},
-        upstream::direct::list_alpn_protocols,
+        upstream::{backend_tls::apply_rule_verification, direct::list_alpn_protocols},
     },
     roots,
 };
@@ -286,6 +286,7 @@ fn build_tls_config(tls: &ClientTlsSettings, alpn: Protocol) -> Result<ClientCon
             config.map_err(|error| error.to_string())?
         }
     };
+    apply_rule_verification(&mut config, tls)?;
     config.alpn_protocols = list_alpn_protocols(alpn);
     Ok(config)
 }
@@ -300,7 +301,7 @@ mod tests {
             let tls = ClientTlsSettings {
                 server_name: Some(name.into()),
                 roots: Some(roots.into()),
-                client: None,
+                ..ClientTlsSettings::default()
             };
             build_config_key(&tls, Protocol::Http)
         };

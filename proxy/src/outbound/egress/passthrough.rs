@@ -47,6 +47,7 @@ use crate::{
 const ROUND_TRIP_ASSUMED: Duration = Duration::from_millis(50);
 
 /// The external host or single pod to which a request is forwarded.
+#[expect(clippy::large_enum_variant, reason = "one for each request, and never stored")]
 pub(crate) enum PassthroughPeer<'a> {
     External {
         /// `host:port`, for errors.

@@ -357,6 +357,7 @@ impl RouteBuilder {
             let stats = cache.endpoint_stats(id);
             let steering = cache.steering.entry(target.clone()).or_default();
             let direct = DirectUpstream::for_endpoint(endpoint, target.port, target.protocol);
+            let direct = direct.map(|it| it.with_rule(service, policy.map(|state| &state.policy)));
             let direct = direct.map(|it| it.with_policy(self.backend_tls.lookup(service, target.port)));
             let new_pool = |_| Arc::new(EndpointPool::new(service.clone(), target.port, direct.clone()));
             let pools = cache.pools.entry((id.clone(), target.port)).or_default();

@@ -197,7 +197,13 @@ async fn ordinary_tls_to_an_endpoint_verifies_its_name() {
         };
         add_direct_endpoint(&mut world, endpoint, &application, Some(tls));
     }
+    world.add_service("ruled.shop", 80, Protocol::Http);
+    add_direct_endpoint(&mut world, ("ep-3", "ruled.shop"), &application, None);
+    let tls = json!({"mode": "SIMPLE", "caCertificates": roots, "subjectAltNames": ["pay.example.com"]});
+    let spec = json!({"host": "ruled", "trafficPolicy": {"tls": tls}});
+    world.put_object("networking.istio.io/v1", "DestinationRule", "ruled", &spec);
     let client = start_client(&mut world);
+    assert_eq!(send_test_get(client.address(), "ruled.shop", "/").await.status, 204);
     assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 204);
     let refused = send_test_get(client.address(), "other.shop", "/").await;
     assert!(refused.body.contains("with TLS as other.example.com"), "{refused:?}");

@@ -6,6 +6,7 @@ use std::{collections::HashMap, fmt, sync::Arc};
 use mesh::{
     edge::{BackendTls, BackendTlsDecision, CertificateRef, CompiledGateway, SubjectAltName},
     model::ServiceName,
+    rules::ClientTlsSettings,
 };
 use parking_lot::Mutex;
 use rustls::{
@@ -124,6 +125,28 @@ fn build_config(
     // A resumed session would keep a client certificate that has been replaced.
     config.resumption = Resumption::disabled();
     Ok((name, config))
+}
+
+/// Makes `config` verify a DestinationRule's `subjectAltNames`. Fails if the rule needs an unsupported protection.
+pub(crate) fn apply_rule_verification(config: &mut ClientConfig, tls: &ClientTlsSettings) -> Result<(), String> {
+    if let Some(field) = tls.unsupported {
+        return Err(format!("tls.{field} of its DestinationRule is not supported"));
+    }
+    if tls.subject_alt_names.is_empty() {
+        return Ok(());
+    }
+    let file = tls.roots.as_deref();
+    let trusted = file.map_or_else(roots::load_system_certificates, roots::load_file_certificates)?;
+    let names = tls.subject_alt_names.iter().map(|name| match name.contains("://") {
+        true => SubjectAltName::Uri(name.clone()),
+        false => SubjectAltName::Dns(name.clone()),
+    });
+    config.dangerous().set_certificate_verifier(Arc::new(BackendVerifier {
+        roots: roots::ServerVerifier::new(trusted),
+        subject_alt_names: names.collect(),
+        algorithms: aws_lc_rs::default_provider().signature_verification_algorithms,
+    }));
+    Ok(())
 }
 
 /// Verifies a backend's chain, and then either its host name or the policy's `subjectAltNames`.

@@ -6,8 +6,9 @@ pub(super) mod bridge;
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
-    model::{DirectTls, Endpoint, Protocol},
+    model::{Endpoint, Protocol, ServiceName},
     net::dial::{DialError, dial_address},
+    rules::{ClientTlsSettings, TrafficPolicy},
     runtime::clock,
 };
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use rustls_pki_types::ServerName;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
-use super::backend_tls::BackendTlsClient;
+use super::backend_tls::{BackendTlsClient, apply_rule_verification};
 use crate::{http::tunnel::TunnelTransport, roots};
 
 /// A full cache of TLS configurations is cleared.
@@ -28,7 +29,7 @@ const TLS_CONFIG_AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DirectUpstream {
     address: SocketAddr,
-    tls: Option<DirectTls>,
+    tls: Option<Box<ClientTlsSettings>>,
     /// An ingress's BackendTLSPolicy, which replaces `tls`.
     policy: Option<Arc<BackendTlsClient>>,
     protocol: Protocol,
@@ -40,7 +41,13 @@ impl DirectUpstream {
         let target = endpoint.direct_target()?;
         Some(Self {
             address: SocketAddr::new(endpoint.address, target.port(port)?),
-            tls: target.tls.clone(),
+            tls: target.tls.as_ref().map(|tls| {
+                Box::new(ClientTlsSettings {
+                    server_name: Some(tls.server_name.clone()),
+                    roots: tls.roots.clone(),
+                    ..ClientTlsSettings::default()
+                })
+            }),
             policy: None,
             protocol,
         })
@@ -48,6 +55,22 @@ impl DirectUpstream {
 
     pub(crate) fn with_policy(self, policy: Option<Arc<BackendTlsClient>>) -> Self {
         Self { policy, ..self }
+    }
+
+    /// Uses a DestinationRule's TLS unless the endpoint has its own.
+    pub(crate) fn with_rule(mut self, service: &ServiceName, rule: Option<&TrafficPolicy>) -> Self {
+        if self.tls.is_none()
+            && let Some(mut tls) = rule.and_then(|rule| rule.tls.clone())
+        {
+            tls.server_name
+                .get_or_insert_with(|| format!("{service}.svc.cluster.local").into());
+            // A service's owner must not choose among the private keys of its clients.
+            if tls.client.is_some() {
+                tls.unsupported = Some("clientCertificate");
+            }
+            self.tls = Some(Box::new(tls));
+        }
+        self
     }
 
     /// `timeout` applies to TCP and to the TLS handshake.
@@ -62,7 +85,7 @@ impl DirectUpstream {
                 config.alpn_protocols = list_alpn_protocols(self.protocol);
                 (name, Arc::new(config))
             }),
-            (None, Some(tls)) => ServerName::try_from(tls.server_name.to_string())
+            (None, Some(tls)) => ServerName::try_from(tls.server_name.as_deref().unwrap_or_default().to_owned())
                 .map_err(|error| error.to_string())
                 .and_then(|name| Ok((name, configs.get(tls, self.protocol)?))),
             (None, None) => return Ok(TunnelTransport::Plain(tcp)),
@@ -88,21 +111,23 @@ pub(crate) fn list_alpn_protocols(protocol: Protocol) -> Vec<Vec<u8>> {
     }
 }
 
-/// A CA file (`None` for the system's) and the protocol to offer.
-type TlsConfigKey = (Option<Box<str>>, Protocol);
+/// The settings without their server name, and the protocol to offer.
+type TlsConfigKey = (ClientTlsSettings, Protocol);
 
 /// Caches the TLS configurations for endpoints without a proxy. The lock is a leaf.
 #[derive(Default)]
 pub(crate) struct DirectTlsConfigs(Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>);
 
 impl DirectTlsConfigs {
-    fn get(&self, tls: &DirectTls, protocol: Protocol) -> Result<Arc<ClientConfig>, String> {
-        let key = (tls.roots.clone(), protocol);
+    fn get(&self, tls: &ClientTlsSettings, protocol: Protocol) -> Result<Arc<ClientConfig>, String> {
+        let mut key = (tls.clone(), protocol);
+        key.0.server_name = None;
         let cached = self.0.lock().get(&key).cloned();
         if let Some((_, config)) = cached.filter(|(built_at, _)| built_at.elapsed() < TLS_CONFIG_AGE_MAX) {
             return Ok(config);
         }
         let mut config = roots::client_config_builder(tls.roots.as_deref())?.with_no_client_auth();
+        apply_rule_verification(&mut config, tls)?;
         config.alpn_protocols = list_alpn_protocols(protocol);
         let (config, mut configs) = (Arc::new(config), self.0.lock());
         if configs.len() >= TLS_CONFIGS_MAX {

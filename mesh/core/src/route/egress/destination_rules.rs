@@ -74,6 +74,20 @@ impl EgressRoutes {
         })
     }
 
+    /// Fills in the names that a rule in `namespace` leaves to the host and its ServiceEntry.
+    pub(super) fn add_default_names(
+        &self,
+        mut tls: ClientTlsSettings,
+        (host, port): (&str, u16),
+        namespace: Option<&Namespace>,
+    ) -> ClientTlsSettings {
+        tls.server_name.get_or_insert_with(|| host.into());
+        if tls.subject_alt_names.is_empty() {
+            tls.subject_alt_names = self.entries.subject_alt_names(host, port, namespace);
+        }
+        tls
+    }
+
     /// Whether a rule with TLS names exactly this host.
     #[doc(hidden)]
     #[must_use]

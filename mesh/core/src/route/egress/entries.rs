@@ -107,6 +107,14 @@ impl ServiceEntries {
         as_service_entry(self.best_entry(host, |entry| entry.has_port(port))?)
     }
 
+    /// The `subjectAltNames` for the TLS of a rule in `namespace`. Another namespace must not choose whom it trusts.
+    pub(super) fn subject_alt_names(&self, host: &str, port: u16, namespace: Option<&Namespace>) -> Vec<Box<str>> {
+        let found = self.best_entry(host, |entry| entry.has_port(port));
+        let is_own = found.is_some_and(|it| Some(it.object.id.namespace()) == namespace);
+        let entry = self.find(host, port).filter(|_| is_own);
+        entry.map(|it| it.subject_alt_names.clone()).unwrap_or_default()
+    }
+
     /// Whether the entry that applies to a port of a host is in a root namespace.
     pub(super) fn is_from_root(&self, host: &str, port: u16) -> bool {
         let entry = self.best_entry(host, |entry| entry.has_port(port));

@@ -29,6 +29,7 @@ pub struct ServiceEntrySpec {
     pub endpoints: Vec<ServiceEntryEndpoint>,
     /// `resolution: NONE`: a captured connection keeps the address that the application chose.
     pub is_passthrough: bool,
+    pub(crate) subject_alt_names: Vec<Box<str>>,
 }
 
 /// A port of a ServiceEntry.
@@ -155,9 +156,12 @@ pub(in crate::rules) fn read_service_entry(spec: &SpecField<'_>, metadata: &Obje
                 .warn("does not route to the service; choose an address in 240.0.0.0/8, but not in 240.240.0.0/16"),
         }
     }
-    spec.get("subjectAltNames")
-        .warn_if_present("is not supported: a host's certificate must match its own name");
+    let names = spec.get("subjectAltNames");
+    names.warn_if_present("applies only to the tls of a DestinationRule in this namespace that lists no names itself");
+    // Earlier releases stored any value here.
+    let names = names.raw().and_then(Value::as_array).into_iter().flatten();
     ServiceEntrySpec {
+        subject_alt_names: names.filter_map(Value::as_str).map(Box::from).collect(),
         clients: read_export_to(&spec.get("exportTo"), own),
         hosts,
         services,

@@ -35,6 +35,11 @@ impl RuleHost {
         matches!(self, Self::Outside(name) if lacks_namespace(name))
     }
 
+    /// Whether this cannot name a service.
+    pub(crate) fn is_external(&self) -> bool {
+        self.service().is_none() && !self.is_mesh_wildcard()
+    }
+
     /// Whether this destination is the external host that a client called, which is also what a wildcard means there.
     pub(crate) fn stands_for(&self, host: &str) -> bool {
         matches!(self, Self::Wildcard(_)) || self.to_string() == host

@@ -60,7 +60,7 @@ pub struct TrafficPolicy {
     /// Connection pool and circuit breaker limits.
     pub pool: Option<ConnectionPoolSettings>,
     pub outliers: Option<OutlierDetectionSettings>,
-    /// TLS origination, for external hosts.
+    /// TLS origination, for external hosts and endpoints without a proxy.
     pub tls: Option<ClientTlsSettings>,
     /// Limit on concurrent retries.
     pub budget: Option<RetryBudgetSettings>,
@@ -166,4 +166,10 @@ pub struct ClientTlsSettings {
     pub roots: Option<Box<str>>,
     /// Paths of the client certificate and key, for mutual TLS.
     pub client: Option<(Box<str>, Box<str>)>,
+    /// If not empty, the server's certificate needs one of these DNS names or URIs instead of `server_name`.
+    #[doc(hidden)]
+    pub subject_alt_names: Vec<Box<str>>,
+    /// A protection that the rule asks for and proxies lack. If set, every connection fails.
+    #[doc(hidden)]
+    pub unsupported: Option<&'static str>,
 }

@@ -434,7 +434,7 @@ fn an_unreadable_egress_policy_denies() {
 #[test]
 fn an_unreadable_destination_rule_does_not_fall_back_to_plain_text() {
     let simple = json!({"mode": "SIMPLE"});
-    let secret = json!({"mode": "MUTUAL", "credentialName": "client"});
+    let secret = json!({"mode": "MUTUAL", "futureCredential": "client"});
     let host = "api.example.com";
     // Each case says whether TLS on port 80 stays usable, or trusts no server at all.
     for (spec, is_usable) in [

@@ -338,6 +338,10 @@ async fn dial_tunnel(
     let upstream = &endpoint.upstream;
     let (io, gateway) = match DirectUpstream::for_endpoint(&upstream.endpoint, target.port, Protocol::Tcp) {
         Some(direct) => {
+            let direct = direct.with_rule(
+                &target.service,
+                route.traffic_policy.as_ref().map(|state| &state.policy),
+            );
             let direct = direct.with_policy(shared.routes.builder.backend_tls.lookup(&target.service, target.port));
             (Box::pin(dialer.open_direct(upstream, &direct)).await?, None)
         }

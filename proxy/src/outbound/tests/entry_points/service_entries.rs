@@ -182,3 +182,37 @@ async fn sidecar_selects_a_client_by_its_current_labels() {
     }
     world.tasks.shutdown().trigger();
 }
+
+fn build_destination_rule(policy: &Value) -> CatalogResource {
+    build_istio_object("DestinationRule", &json!({"host": HOST, "trafficPolicy": policy}))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_verifies_listed_names_and_fails_without_a_requested_protection() {
+    for (name, key, value, expected) in [
+        (
+            "other.test",
+            "subjectAltNames",
+            json!(["other.test"]),
+            (200, "over TLS"),
+        ),
+        (HOST, "subjectAltNames", json!(["other.test"]), (502, "TLS: ")),
+        (HOST, "insecureSkipVerify", json!(true), (200, "over TLS")),
+        ("other.test", "insecureSkipVerify", json!(true), (502, "TLS: ")),
+        (HOST, "credentialName", json!("client"), (502, "tls.credentialName")),
+        (HOST, "caCrl", json!("crl.pem"), (502, "tls.caCrl")),
+        (HOST, "mode", json!("ISTIO_MUTUAL"), (502, "ISTIO_MUTUAL")),
+    ] {
+        let mut world = ProxyTestMesh::new();
+        let server = outside::TlsEchoServer::start(&world, name).await;
+        let mut tls = json!({"mode": "SIMPLE", "caCertificates": server.roots.path()});
+        tls[key] = value;
+        world
+            .resources
+            .push(build_service_entry(&[(server.application.address.port(), 1)]));
+        world.resources.push(build_destination_rule(&json!({"tls": tls})));
+        let caller = EntryPointClient::start(&mut world, HOST, 80);
+        caller.assert_responses(&BY_NAME[..1], ("/", ""), expected).await;
+        world.tasks.shutdown().trigger();
+    }
+}

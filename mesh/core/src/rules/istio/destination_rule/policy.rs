@@ -258,8 +258,8 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
             "{other:?} is unknown; write DISABLE, SIMPLE, MUTUAL or ISTIO_MUTUAL"
         )),
     }
-    let is_external = matches!(host, Some(RuleHost::Outside(_)));
-    if !is_external && mode.text() == Some("ISTIO_MUTUAL") {
+    let is_external = host.is_some_and(RuleHost::is_external);
+    if mode.text() == Some("ISTIO_MUTUAL") {
         let keys = [
             "caCertificates",
             "caCrl",
@@ -273,32 +273,45 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
         let text = "has no effect with ISTIO_MUTUAL: proxies verify each other's mesh identities";
         field.warn_keys(&keys, text);
         field.ignore(&[]);
-        return None;
+        return is_external.then(|| {
+            mode.warn("needs a mesh workload as the server, so connections fail; write SIMPLE or MUTUAL");
+            ClientTlsSettings {
+                unsupported: Some("mode: ISTIO_MUTUAL"),
+                ..ClientTlsSettings::default()
+            }
+        });
     }
-    // TLS settings apply only to external hosts. A two-label name such as `example.com` may be one, or the service
-    // `example` in the namespace `com`.
-    if !is_external && !matches!(host, Some(host @ RuleHost::Wildcard(_)) if !host.is_mesh_wildcard()) {
+    // A two-label name such as `example.com` may be an external host, or the service `example` in the namespace `com`.
+    if !is_external {
         field.warn(
-            "is only for hosts outside the mesh: connections between workloads always use mutual TLS with mesh \
-             identities; for a backend without a proxy, write a BackendTLSPolicy",
+            "is only for hosts outside the mesh and, except for MUTUAL, endpoints without a proxy: proxies always use \
+             mutual TLS with mesh identities between each other",
         );
     }
-    match mode.text()? {
-        "SIMPLE" | "MUTUAL" => {}
-        "ISTIO_MUTUAL" => {
-            return mode.reject_as_none("needs a mesh workload as the server; use SIMPLE for hosts outside the mesh");
-        }
-        _ => return None,
+    if !matches!(mode.text()?, "SIMPLE" | "MUTUAL") {
+        return None;
     }
     let skip_verify = field.get("insecureSkipVerify");
     if skip_verify.flag() {
-        skip_verify.reject("is not supported; server certificates are always verified");
+        skip_verify.warn("has no effect: server certificates are always verified; set caCertificates");
     }
-    for key in ["credentialName", "caCrl", "subjectAltNames"] {
-        let text = "is not supported; the host is verified by its name, against the system roots or caCertificates";
-        field.get(key).reject_if_present(text);
+    let mut unsupported = None;
+    for (key, fix) in [
+        ("caCrl", "remove it"),
+        ("credentialName", "mount the Secret and name its files"),
+    ] {
+        if let Some(given) = field.get(key).present() {
+            given.warn(format!(
+                "is not supported, so connections to servers without a proxy fail; {fix}"
+            ));
+            unsupported = Some(key);
+        }
     }
     Some(ClientTlsSettings {
+        unsupported,
+        subject_alt_names: field
+            .get("subjectAltNames")
+            .read_items(|name| name.text().map(Box::from)),
         roots: file("caCertificates"),
         client,
         server_name: field.get("sni").text().map(Into::into),
