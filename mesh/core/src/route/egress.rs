@@ -32,7 +32,7 @@ use crate::{
     names::host::strip_service_suffix,
     rules::{
         ClientTlsSettings, DestinationRuleSpec, EgressPolicySpec, ParsedObject, RequestAttributes, RouteMatch,
-        RouteRule, RouteSet, RuleHost, ServiceEntrySpec, Spec, TrafficKind,
+        RouteRule, RouteSet, RuleHost, ServiceEntrySpec, Spec, TrafficKind, TrafficPolicy,
         access::{NormalizedPath, is_root_namespace},
     },
     view::View,
@@ -76,6 +76,9 @@ pub struct ExternalRoute {
     tls_namespace: Option<Namespace>,
     /// The egress gateway and what to ask it for. If set, only the gateway connects to `endpoints` and originates `tls`.
     pub gateway: Option<Box<(ServiceName, EgressGatewayTarget)>>,
+    /// The `connectionPool` and `outlierDetection` of a ServiceEntry's host, after the key under which they count.
+    #[doc(hidden)]
+    pub limits: Option<Box<(String, TrafficPolicy)>>,
     /// The name or address that the policies allowed.
     allowed_host: Box<str>,
     /// Whether rules that the guardrails do not trust lead to another host or port.
@@ -88,7 +91,7 @@ impl ExternalRoute {
     /// Whether the proxy has to know the protocol of a connection to apply the route.
     #[must_use]
     pub fn depends_on_protocol(&self) -> bool {
-        self.tls.is_some() || self.virtual_service.is_some()
+        self.tls.is_some() || self.virtual_service.is_some() || self.limits.is_some()
     }
 
     /// Keeps the endpoints that have `labels`. None is left if a gateway connects, because it knows no subset.
@@ -295,6 +298,7 @@ impl EgressRoutes {
         let mut route = ExternalRoute {
             gateway: gateway.map(|gateway| Box::new((gateway.clone(), target()))),
             tls_namespace: tls_namespace.cloned(),
+            limits: self.find_limits(host, upstream_port, picked),
             endpoints,
             weights,
             tls: tls.map(|tls| self.add_default_names(tls, (host.as_str(), upstream_port), tls_namespace)),
@@ -342,6 +346,7 @@ impl EgressRoutes {
         !self.virtual_services.is_empty()
             || rules.any(|rule| find_tls_settings(rule, port, None).is_some())
             || self.entries.redirects_port(port)
+            || (self.destination_rules.keys()).any(|host| self.find_limits(host, port, None).is_some())
     }
 
     /// Whether a ServiceEntry defines this port of a host.

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     outbound::{
         local_reply::{DENIED_BY_RANGES, OutboundError},
-        policy::retry_budget::RetryBudget,
+        policy::{retry_budget::RetryBudget, traffic_policy::TrafficPolicyState},
         routing::state::{OutboundState, OutboundWorker},
         upstream::{backend_tls::apply_rule_verification, direct::list_alpn_protocols},
     },
@@ -44,6 +44,8 @@ const ENDPOINT_ATTEMPTS_MAX: usize = 16;
 const NEXT_ENDPOINT_DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum hosts with a retry budget. A full table is cleared.
 const BUDGETS_MAX: usize = 1_024;
+/// With this many circuit breakers, the idle ones are dropped.
+const POLICIES_MAX: usize = 1_024;
 
 /// The index of an attempt's endpoint in its route, or `None` if no connection was opened.
 pub(crate) type TriedEndpoint = Option<usize>;
@@ -61,7 +63,9 @@ pub(crate) struct EgressState {
     budgets: Mutex<HashMap<Box<str>, Arc<RetryBudget>>>,
     /// The connections to the hosts that rules lead to. Cleared when configuration objects change.
     http2: Mutex<HashMap<ExternalTarget, Arc<ClientHttp2Connections>>>,
-    failures: ConnectFailures,
+    /// The circuit breaker of each port of a host or subset that has limits.
+    policies: Mutex<HashMap<String, Arc<TrafficPolicyState>>>,
+    pub(super) failures: ConnectFailures,
     open: OpenExternalConnections,
     /// Finds the routes to egress gateways.
     gateway_routes: Arc<OutboundWorker>,
@@ -81,6 +85,7 @@ impl EgressState {
             pod_dialer,
             budgets: Mutex::default(),
             http2: Mutex::default(),
+            policies: Mutex::default(),
             failures: ConnectFailures::default(),
             open: OpenExternalConnections::default(),
             configs: Mutex::default(),
@@ -137,11 +142,26 @@ impl EgressState {
         budget
     }
 
+    pub(super) fn traffic_policy(&self, route: &ExternalRoute) -> Option<Arc<TrafficPolicyState>> {
+        let (key, policy) = route.limits.as_deref()?;
+        let mut policies = self.policies.lock();
+        if let Some(state) = policies.get(key).filter(|state| state.policy == *policy) {
+            return Some(Arc::clone(state));
+        }
+        if policies.len() >= POLICIES_MAX {
+            policies.retain(|_, state| Arc::strong_count(state) > 1);
+        }
+        let state = Arc::new(TrafficPolicyState::new(policy.clone()));
+        policies.insert(key.clone(), Arc::clone(&state));
+        Some(state)
+    }
+
     async fn originate_tls(
         &self,
         stream: TcpStream,
         tls: &ClientTlsSettings,
         alpn: Protocol,
+        timeout: Duration,
     ) -> Result<TlsStream<TcpStream>, String> {
         let name = tls.server_name.as_deref().unwrap_or_default().to_owned();
         let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
@@ -152,8 +172,8 @@ impl EgressState {
             None => Arc::new(build_tls_config(tls, alpn)?),
         };
         self.configs.lock().insert(key, Arc::clone(&config));
-        let handshake = tokio::time::timeout(CONNECT_TIMEOUT, TlsConnector::from(config).connect(name, stream)).await;
-        let handshake = handshake.map_err(|_| format!("no TLS handshake within {CONNECT_TIMEOUT:?}"))?;
+        let handshake = tokio::time::timeout(timeout, TlsConnector::from(config).connect(name, stream)).await;
+        let handshake = handshake.map_err(|_| format!("no TLS handshake within {timeout:?}"))?;
         handshake.map_err(|error| format!("TLS: {}", format_error_chain(&error)))
     }
 }
@@ -164,7 +184,14 @@ pub(crate) async fn connect_external_host(
     target: &str,
     route: &ExternalRoute,
 ) -> Result<DirectConnection, OutboundError> {
-    Ok(connect_any_endpoint(egress, target, route, Protocol::Tcp, &[]).await?.0)
+    let policy = egress.traffic_policy(route);
+    let permit = policy.as_ref().map(|it| it.breaker.try_acquire_tunnel()).transpose();
+    let permit = permit.map_err(|full| OutboundError::circuit_breaker_overflow(target, full))?;
+    let (mut connection, _) = connect_any_endpoint(egress, target, route, Protocol::Tcp, &[]).await?;
+    if let Some(permit) = permit.flatten() {
+        connection.guard = Box::new((connection.guard, permit, policy));
+    }
+    Ok(connection)
 }
 
 /// Connects through the route's egress gateway if it has one, and otherwise like [`dial_any_endpoint`].
@@ -224,6 +251,7 @@ async fn dial_filtered(
     target: &str,
     authority: &str,
     filter: &EgressAddressFilter,
+    timeout: Duration,
 ) -> Result<TcpStream, OutboundError> {
     let failed = |reason| OutboundError::external_failed(target, reason);
     let dial = async {
@@ -236,8 +264,8 @@ async fn dial_filtered(
         let connected = connect_any_address(allowed).await;
         connected.map_err(|error| failed(format!("cannot connect to {authority}: {error}")))
     };
-    let dialed = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
-    dialed.map_err(|_| failed(format!("no response from {authority} within {CONNECT_TIMEOUT:?}")))?
+    let dialed = tokio::time::timeout(timeout, dial).await;
+    dialed.map_err(|_| failed(format!("no response from {authority} within {timeout:?}")))?
 }
 
 async fn connect_endpoint(
@@ -249,15 +277,17 @@ async fn connect_endpoint(
 ) -> Result<DirectConnection, OutboundError> {
     let failed = |reason| OutboundError::external_failed(target, reason);
     let authority = format_authority(host, *port);
+    let of_rule = route.limits.as_ref().and_then(|it| it.1.pool.as_ref()?.connect_timeout);
+    let timeout = of_rule.unwrap_or(CONNECT_TIMEOUT);
     let stream = match filter {
-        Some(filter) => Box::pin(dial_filtered(target, &authority, filter)).await?,
-        None => (dial_tcp(&authority, CONNECT_TIMEOUT).await).map_err(|error| failed(format_error_chain(&error)))?,
+        Some(filter) => Box::pin(dial_filtered(target, &authority, filter, timeout)).await?,
+        None => (dial_tcp(&authority, timeout).await).map_err(|error| failed(format_error_chain(&error)))?,
     };
     let guard = Box::new(egress.passing.register(&stream));
     egress.shared.metrics.outside.increment(1);
     let io = match &route.tls {
         None => new_direct_stream(stream),
-        Some(tls) => new_direct_stream(egress.originate_tls(stream, tls, alpn).await.map_err(failed)?),
+        Some(tls) => new_direct_stream(egress.originate_tls(stream, tls, alpn, timeout).await.map_err(failed)?),
     };
     let flow = Arc::clone(&egress.shared.telemetry.external_host_metrics(true).flow);
     Ok(DirectConnection { io, flow, guard })

@@ -1,8 +1,9 @@
-//! Remembers which ServiceEntry endpoints failed to connect, so that a dead one does not delay every connection.
+//! Remembers which ServiceEntry endpoints failed to connect or keep returning errors, so that they are tried last.
 
 use std::{collections::HashMap, time::Duration};
 
-use mesh::runtime::clock;
+use http::StatusCode;
+use mesh::{rules::OutlierDetectionSettings, runtime::clock};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,16 +17,67 @@ const ENDPOINTS_MAX: usize = 1_024;
 /// A name or address, and a port.
 type ExternalEndpoint = (String, u16);
 
-/// The time of each endpoint's last connect failure.
+/// The recent failures of endpoints. Both locks are leaves.
 #[derive(Default)]
-pub(crate) struct ConnectFailures(Mutex<HashMap<ExternalEndpoint, Instant>>);
+pub(crate) struct ConnectFailures {
+    /// The time of the last connect failure.
+    connects: Mutex<HashMap<ExternalEndpoint, Instant>>,
+    responses: Mutex<HashMap<ExternalEndpoint, ConsecutiveErrors>>,
+}
+
+#[derive(Default)]
+struct ConsecutiveErrors {
+    all: u32,
+    gateway: u32,
+    ejected_until: Option<Instant>,
+}
 
 impl ConnectFailures {
+    /// Counts a response, and ejects the endpoint at a limit of `settings`.
+    pub(crate) fn record_status(
+        &self,
+        endpoint: &ExternalEndpoint,
+        status: StatusCode,
+        settings: &OutlierDetectionSettings,
+    ) {
+        let mut responses = self.responses.lock();
+        if responses.len() >= ENDPOINTS_MAX {
+            responses.clear();
+        }
+        let errors = responses.entry(endpoint.clone()).or_default();
+        let count = |before: u32, is_error: bool| if is_error { before.saturating_add(1) } else { 0 };
+        errors.all = count(errors.all, status.is_server_error());
+        errors.gateway = count(errors.gateway, matches!(status.as_u16(), 502..=504));
+        if settings.errors.is_some_and(|max| errors.all >= max)
+            || settings.gateway_errors.is_some_and(|max| errors.gateway >= max)
+        {
+            (errors.all, errors.gateway) = (0, 0);
+            errors.ejected_until = Some(clock::now() + settings.base);
+        }
+    }
+
+    /// The indexes of the ejected endpoints. Empty if all are ejected, because then all are used.
+    pub(crate) fn list_ejected(&self, endpoints: &[ExternalEndpoint]) -> Vec<usize> {
+        let (now, responses) = (clock::now(), self.responses.lock());
+        let is_ejected = |at: &usize| {
+            responses
+                .get(&endpoints[*at])
+                .is_some_and(|it| it.ejected_until > Some(now))
+        };
+        let ejected: Vec<_> = (0..endpoints.len()).filter(is_ejected).collect();
+        if ejected.len() < endpoints.len() {
+            ejected
+        } else {
+            Vec::new()
+        }
+    }
+
     /// Reorders indexes into `endpoints`: those in `tried` move back, and those that failed recently go last.
     pub(crate) fn sort_endpoints(&self, order: &mut [usize], endpoints: &[ExternalEndpoint], tried: &[Option<usize>]) {
-        let (now, failures) = (clock::now(), self.0.lock());
+        let ejected = self.list_ejected(endpoints);
+        let (now, failures) = (clock::now(), self.connects.lock());
         let has_failed = |at: usize| failures.get(&endpoints[at]).is_some_and(|when| now - *when < AVOID_FOR);
-        order.sort_by_key(|at| (has_failed(*at), tried.contains(&Some(*at))));
+        order.sort_by_key(|at| (has_failed(*at), ejected.contains(at), tried.contains(&Some(*at))));
     }
 
     /// Starts an attempt to connect.
@@ -59,7 +111,7 @@ impl Drop for PendingConnect<'_> {
         if self.is_connected.is_none() && self.began.elapsed() < CANCELED_FAILS_AFTER {
             return;
         }
-        let mut failures = self.failures.0.lock();
+        let mut failures = self.failures.connects.lock();
         if self.is_connected == Some(true) {
             failures.remove(self.endpoint);
             return;

@@ -15,7 +15,13 @@ use http::{
     response,
     uri::{Authority, Scheme},
 };
-use mesh::{model::Protocol, ops::format_error_chain, route::ExternalRoute, rules::RouteRule, runtime::ExitPolicy};
+use mesh::{
+    model::Protocol,
+    ops::format_error_chain,
+    route::ExternalRoute,
+    rules::{OutlierDetectionSettings, RouteRule},
+    runtime::ExitPolicy,
+};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
@@ -71,6 +77,14 @@ impl PassthroughPeer<'_> {
             Self::External { route, .. } => Some(route),
             Self::Pod(_) => None,
         }
+    }
+
+    /// `None` unless this proxy chooses among several endpoints.
+    fn outlier_detection(&self) -> Option<(&ExternalRoute, &OutlierDetectionSettings)> {
+        let route = self
+            .route()
+            .filter(|it| it.gateway.is_none() && it.endpoints.len() > 1)?;
+        Some((route, route.limits.as_ref()?.1.outliers.as_ref()?))
     }
 
     /// The timeout for the response headers, across all attempts. Zero means no limit.
@@ -184,6 +198,16 @@ pub(crate) async fn forward_direct_request(
     request_target::make_uri_absolute(&mut call.head, scheme, authority).map_err(OutboundError::bad_request)?;
     // `Host` is regenerated from the URI.
     call.head.headers.remove(HOST);
+    let traffic_policy = peer.route().and_then(|route| egress.traffic_policy(route));
+    let _permit = match (&traffic_policy, peer) {
+        (Some(policy), PassthroughPeer::External { target, .. }) => {
+            let is_http2 = call.head.version == Version::HTTP_2;
+            let protocol = if is_http2 { Protocol::Http2 } else { Protocol::Http };
+            let deadline = RequestDeadline::new(peer.timeout(egress), &call.head.headers);
+            Some(policy.acquire_permit(target, protocol, deadline, respond).await?)
+        }
+        _ => None,
+    };
     let retry = match peer {
         PassthroughPeer::External { target, rule, .. } => {
             let policy = rule.as_ref().and_then(|rule| rule.retry.as_ref());
@@ -291,6 +315,10 @@ impl<B: ReadBody> DirectRequest<'_, B> {
                 let connect = || peer.connect_http2(egress, tried);
                 let on_queued = || http2::register_queued_counter(&egress.shared.metrics.metrics).increment(1);
                 let pool = http2.get_pool(peer, tried);
+                if let Some((route, _)) = peer.outlier_detection() {
+                    let ejected = egress.failures.list_ejected(&route.endpoints);
+                    pool.avoid_endpoints(|endpoint| ejected.contains(endpoint));
+                }
                 let sent = pool.send(call, is_bodiless, connect, on_queued).await;
                 sent.map_err(|unsent| match unsent {
                     http2::Http2SendError::Connect(error) => error,
@@ -334,6 +362,12 @@ impl<B: ReadBody> DirectRequest<'_, B> {
 
     /// Records the result of an attempt, and returns whether another one follows.
     fn should_retry(&mut self, endpoint: TriedEndpoint, result: Result<&response::Parts, &AttemptError>) -> bool {
+        if let (Some(at), Some((route, settings))) = (endpoint, self.peer.outlier_detection()) {
+            let status = result.map_or(StatusCode::BAD_GATEWAY, |head| head.status);
+            self.egress
+                .failures
+                .record_status(&route.endpoints[at], status, settings);
+        }
         let Some(limiter) = &mut self.limiter else { return false };
         let shared = &self.egress.shared;
         self.tried.push(endpoint);

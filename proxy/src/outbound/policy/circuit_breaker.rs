@@ -1,10 +1,13 @@
 //! Circuit breaker: enforces a DestinationRule's `connectionPool` limits for one port of a service or subset. Excess
 //! requests fail immediately and are not retried, which would only add load.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering},
+};
 
 use mesh::rules::{RetryBudgetSettings, TrafficPolicy};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::outbound::local_reply::CircuitBreakerOverflow;
 
@@ -17,7 +20,7 @@ pub(crate) struct CircuitBreaker {
     requests: BoundedCounter,
     waiting: BoundedCounter,
     /// The connection limit and a semaphore with that many permits.
-    connections: Option<(u32, Semaphore)>,
+    connections: Option<(u32, Arc<Semaphore>)>,
     retries: BoundedCounter,
     budget: Option<RetryBudgetSettings>,
 }
@@ -35,7 +38,9 @@ impl CircuitBreaker {
         Self {
             requests: BoundedCounter::new(pool.requests_max),
             waiting: BoundedCounter::new(Some(pool.waiting_max.unwrap_or(PENDING_MAX))),
-            connections: pool.connections_max.map(|max| (max, Semaphore::new(max as usize))),
+            connections: pool
+                .connections_max
+                .map(|max| (max, Arc::new(Semaphore::new(max as usize)))),
             retries: BoundedCounter::new(pool.retries_max),
             budget: policy.budget.clone(),
         }
@@ -67,9 +72,9 @@ impl CircuitBreaker {
     }
 
     /// Acquires a connection permit for a tunnel, without waiting.
-    pub(crate) fn try_acquire_tunnel(&self) -> Result<Option<SemaphorePermit<'_>>, CircuitBreakerOverflow> {
+    pub(crate) fn try_acquire_tunnel(&self) -> Result<Option<OwnedSemaphorePermit>, CircuitBreakerOverflow> {
         let taken = self.connections.as_ref().map(|(max, connections)| {
-            let permit = connections.try_acquire();
+            let permit = Arc::clone(connections).try_acquire_owned();
             permit.map_err(|_| CircuitBreakerOverflow("maxConnections", *max))
         });
         taken.transpose()

@@ -88,6 +88,19 @@ impl EgressRoutes {
         tls
     }
 
+    pub(super) fn find_limits(
+        &self,
+        host: &str,
+        port: u16,
+        picked: Option<&ExternalTarget>,
+    ) -> Option<Box<(String, TrafficPolicy)>> {
+        self.entries.find(host, port)?;
+        let subset = picked.and_then(|it| it.subset.as_deref());
+        let policy = find_policy(self.find_destination_rules(host).next()?, port, subset)?;
+        let key = || format!("{host}:{port}/{}", subset.unwrap_or_default());
+        policy.has_limits().then(|| Box::new((key(), policy)))
+    }
+
     /// Whether a rule with TLS names exactly this host.
     #[doc(hidden)]
     #[must_use]
@@ -114,10 +127,14 @@ pub(super) fn find_tls_settings(
     port: u16,
     subset: Option<&str>,
 ) -> Option<ClientTlsSettings> {
+    find_policy(destination_rule, port, subset)?.tls
+}
+
+fn find_policy(destination_rule: &ParsedObject, port: u16, subset: Option<&str>) -> Option<TrafficPolicy> {
     let rule = destination_rule.rule.destination_rule()?;
     let policy = rule.policies.merge_over(&TrafficPolicy::default(), port);
     match rule.subsets.iter().find(|known| Some(&*known.name) == subset) {
-        Some(subset) => subset.policies.merge_over(&policy, port).tls,
-        None => policy.tls,
+        Some(subset) => Some(subset.policies.merge_over(&policy, port)),
+        None => Some(policy),
     }
 }

@@ -90,13 +90,37 @@ pub(in crate::rules) fn read_destination_rule(
             policies: policies(field.get("trafficPolicy")),
         });
     }
-    Some(DestinationRuleSpec {
+    let rule = DestinationRuleSpec {
         clients: read_export_to(&spec.get("exportTo"), own),
         workloads: spec.get("workloadSelector").get("matchLabels").labels(),
         policies: whole,
         subsets,
         host: host?,
-    })
+    };
+    if rule.host.is_external() {
+        for name in rule.all_policies().flat_map(list_service_only_fields) {
+            spec.get("host")
+                .warn(format!("is outside the mesh, where {name} has no effect"));
+        }
+    }
+    Some(rule)
+}
+
+fn list_service_only_fields(policy: &TrafficPolicy) -> impl Iterator<Item = &'static str> {
+    let (pool, outliers) = (policy.pool.as_ref(), policy.outliers.as_ref());
+    let fields = [
+        ("loadBalancer", policy.balance.is_some()),
+        ("retryBudget", policy.budget.is_some()),
+        ("hedging", policy.hedge.is_some()),
+        ("maxRetries", pool.is_some_and(|it| it.retries_max.is_some())),
+        (
+            "maxRequestsPerConnection",
+            pool.is_some_and(|it| it.connection_requests_max.is_some()),
+        ),
+        ("maxEjectionPercent", outliers.is_some_and(|it| it.share_max.is_some())),
+        ("minHealthPercent", outliers.is_some_and(|it| it.left_min.is_some())),
+    ];
+    fields.into_iter().filter_map(|(name, is_set)| is_set.then_some(name))
 }
 
 #[cfg(test)]

@@ -88,3 +88,14 @@ fn other_spellings_mean_the_same() {
         assert_eq!(parse_valid(&one), parse_valid(&other));
     }
 }
+
+#[test]
+fn settings_for_services_warn_on_an_external_host() {
+    let spec = json!({"host": "api.example.com", "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}}});
+    assert_finding(
+        &build("DestinationRule", &spec),
+        "warned",
+        "spec.host",
+        "loadBalancer has no effect",
+    );
+}

@@ -68,6 +68,12 @@ pub struct TrafficPolicy {
     pub hedge: Option<HedgeDelay>,
 }
 
+impl TrafficPolicy {
+    pub(crate) fn has_limits(&self) -> bool {
+        self.pool.is_some() || self.outliers.is_some()
+    }
+}
+
 /// The `loadBalancer` settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadBalancerSettings {

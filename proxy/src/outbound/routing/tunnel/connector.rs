@@ -16,7 +16,7 @@ use mesh::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    sync::SemaphorePermit,
+    sync::OwnedSemaphorePermit,
 };
 
 use super::early_data::{EarlyData, StatusError};
@@ -71,7 +71,7 @@ pub(crate) struct TunnelConnector<'a> {
     /// The wait for the first response is judged and admitted like a request.
     expects_response: bool,
     began: MonotonicTime,
-    _permit: Option<SemaphorePermit<'a>>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<'a> TunnelConnector<'a> {

@@ -216,3 +216,39 @@ async fn tls_verifies_listed_names_and_fails_without_a_requested_protection() {
         world.tasks.shutdown().trigger();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consecutive_errors_eject_an_external_endpoint() {
+    let mut world = ProxyTestMesh::new();
+    let failing = start_server(&world, "500 Bug").await;
+    let healthy = start_server(&world, "200 OK").await;
+    let endpoints = [(failing.address.port(), u32::MAX), (healthy.address.port(), 1)];
+    let policy = json!({"outlierDetection": {"consecutive5xxErrors": 2, "baseEjectionTime": "1h"}});
+    world
+        .resources
+        .extend([build_service_entry(&endpoints), build_destination_rule(&policy)]);
+    let caller = EntryPointClient::start(&mut world, HOST, 80);
+    caller.assert_responses(&BY_NAME[..2], ("/", ""), (500, "")).await;
+    caller.assert_responses(&BY_NAME, ("/", ""), (200, "")).await;
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_pool_limits_requests_to_an_external_host() {
+    let mut world = ProxyTestMesh::new();
+    let server = TcpListener::bind((LOOPBACK, 0)).await.unwrap();
+    let entry = build_service_entry(&[(server.local_addr().unwrap().port(), 1)]);
+    let policy = json!({"connectionPool": {"http": {"http2MaxRequests": 1}}});
+    world.resources.extend([entry, build_destination_rule(&policy)]);
+    let caller = EntryPointClient::start(&mut world, HOST, 80);
+    let mut first = caller.connect(BY_NAME[0]).await.unwrap();
+    first
+        .write_all(caller.request(BY_NAME[0], "/", "").as_bytes())
+        .await
+        .unwrap();
+    let _unanswered = tokio::time::timeout(TEST_TIMEOUT, server.accept()).await.unwrap();
+    caller
+        .assert_responses(&BY_NAME, ("/", ""), (503, "http2MaxRequests"))
+        .await;
+    world.tasks.shutdown().trigger();
+}
