@@ -22,6 +22,8 @@ pub use crate::compat::rules_istio_telemetry::*;
 const COLLECTOR_ANNOTATION: &str = "isthmus.dev/collector";
 /// Where Istio's Zipkin add-on receives spans.
 const ZIPKIN_ADDON: &str = "http://zipkin.istio-system:9411/api/v2/spans";
+/// Where Istio's Jaeger add-on receives OTLP.
+const JAEGER_ADDON: &str = "http://jaeger-collector.istio-system:4317";
 /// Maximum custom tags, since every span carries all of them.
 const TAGS_MAX: usize = 32;
 const TAG_NAME_BYTES_MAX: usize = 128;
@@ -46,11 +48,16 @@ pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &Object
         ..TelemetrySpec::default()
     };
     for item in spec.get("tracing").items() {
-        let is_zipkin = read_providers(&item).contains(&"zipkin");
-        if is_zipkin && read.collector.is_none() && read.selector.is_empty() && is_root_namespace(&metadata.namespace) {
-            read.collector = Some(Uri::from_static(ZIPKIN_ADDON));
+        let providers = read_providers(&item);
+        let addons = [("zipkin", ZIPKIN_ADDON), ("jaeger", JAEGER_ADDON)];
+        if let Some((_, addon)) = addons.into_iter().find(|(name, _)| providers.contains(name))
+            && read.collector.is_none()
+            && read.selector.is_empty()
+            && is_root_namespace(&metadata.namespace)
+        {
+            read.collector = Some(Uri::from_static(addon));
             item.get("providers").warn_keep_checking(format!(
-                "sends spans to {ZIPKIN_ADDON}; for another address, set the annotation {COLLECTOR_ANNOTATION}"
+                "sends spans to {addon}; for another address, set the annotation {COLLECTOR_ANNOTATION}"
             ));
         }
         if item.get("providers").is_some() && read.collector.is_none() {
@@ -332,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn zipkin_provider_defaults_to_the_istio_addon() {
+    fn zipkin_and_jaeger_providers_default_to_the_istio_addons() {
         let collector = |object: &Value| match crate::rules::parse_object(object).0 {
             Some((_, crate::rules::Spec::Telemetry(spec))) => spec.collector.as_ref().map(Uri::to_string),
             other => panic!("{other:?}"),
@@ -341,6 +348,8 @@ mod tests {
         assert_eq!(collector(&object), None, "only a root namespace sets the collector");
         object["metadata"]["namespace"] = "istio-system".into();
         assert_eq!(collector(&object).as_deref(), Some(ZIPKIN_ADDON));
+        object["spec"]["tracing"][0]["providers"][0]["name"] = "jaeger".into();
+        assert_eq!(collector(&object), Some(format!("{JAEGER_ADDON}/")));
         object["metadata"]["annotations"] = json!({COLLECTOR_ANNOTATION: "http://zipkin.tracing:9411"});
         assert_eq!(collector(&object).as_deref(), Some("http://zipkin.tracing:9411/"));
     }

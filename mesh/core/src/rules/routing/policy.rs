@@ -139,6 +139,8 @@ pub struct OutlierDetectionSettings {
     pub gateway_errors: Option<u32>,
     /// Base ejection time, multiplied by the number of consecutive ejections.
     pub base: Duration,
+    /// Whether `interval` made `base` longer.
+    pub(crate) is_base_rounded: bool,
     /// Maximum share of endpoints ejected at once. `None` means 10%, but at least one if others remain.
     pub share_max: Option<BasisPoints>,
     /// If less than this share of endpoints is left unejected, ejections are ignored.

@@ -167,13 +167,18 @@ fn read_connection_pool(field: &SpecField<'_>) -> ConnectionPoolSettings {
     }
     let set_by = |key| format!("is set by the proxy's `outbound.{key}`");
     let probed = "is not needed: idle connections are always probed";
-    let multiplexed = "is not needed: between proxies many requests share a connection";
     let by_port = "is not needed: requests reach an application in the protocol of its port";
     tcp.get("idleTimeout").warn_if_present(&set_by("pool_idle"));
     tcp.get("maxConnectionDuration").warn_if_present(&set_by("pool_age"));
     tcp.get("tcpKeepalive").warn_if_present(probed);
     http.get("idleTimeout").warn_if_present(&set_by("pool_idle"));
-    http.get("h2UpgradePolicy").warn_if_present(multiplexed);
+    let upgrade = http.get("h2UpgradePolicy");
+    if upgrade
+        .raw()
+        .is_some_and(|it| !matches!(it.as_str(), Some("DEFAULT" | "DO_NOT_UPGRADE")))
+    {
+        upgrade.warn("has no effect: requests reach an application in the protocol of its port; declare it as HTTP/2");
+    }
     http.get("useClientProtocol").warn_if_present(by_port);
     http.get("http2KeepAlive").warn_if_present(probed);
     http.get("maxConcurrentStreams")
@@ -211,10 +216,6 @@ fn read_outlier_detection(field: &SpecField<'_>) -> OutlierDetectionSettings {
     if old.is_some() {
         old.warn_keep_checking("is deprecated and treated as consecutiveGatewayErrors; write that instead");
     }
-    let interval = field.get("interval");
-    if interval.duration().is_some() {
-        interval.warn("has no effect: an endpoint is probed as soon as its ejection ends");
-    }
     field.warn_keys(
         &["outlierDetectionHttpErrorCodes"],
         "has no effect: every 5xx status counts as an error",
@@ -223,11 +224,18 @@ fn read_outlier_detection(field: &SpecField<'_>) -> OutlierDetectionSettings {
     let consecutive = |key| field.get(key).integer::<u32>();
     let errors = consecutive("consecutive5xxErrors").unwrap_or(ERRORS_DEFAULT);
     let gateway_errors = consecutive("consecutiveGatewayErrors").or_else(|| old.integer());
-    let base = field.get("baseEjectionTime").duration();
+    let written = field
+        .get("baseEjectionTime")
+        .duration()
+        .unwrap_or(EJECTION_TIME_DEFAULT);
+    // Envoy ends ejections only once in each interval.
+    let interval_ms = field.get("interval").duration().unwrap_or_default().as_millis().max(1);
+    let base = Duration::from_millis(written.as_millis().next_multiple_of(interval_ms) as u64);
     OutlierDetectionSettings {
         errors: Some(errors).filter(|errors| *errors > 0),
         gateway_errors: gateway_errors.filter(|errors| *errors > 0),
-        base: base.unwrap_or(EJECTION_TIME_DEFAULT),
+        base,
+        is_base_rounded: base != written,
         // As in Istio, 0 means unset.
         share_max: percent("maxEjectionPercent").filter(|share| share.0 > 0),
         left_min: percent("minHealthPercent").filter(|share| share.0 > 0),

@@ -67,6 +67,7 @@ fn circuit_breaker_settings_are_parsed() {
         errors: Some(5),
         gateway_errors: Some(5),
         base: Duration::from_secs(30),
+        is_base_rounded: false,
         share_max: Some(BasisPoints(5_000)),
         left_min: Some(BasisPoints(5_000)),
     };
@@ -77,7 +78,6 @@ fn circuit_breaker_settings_are_parsed() {
         [
             "+connectionPool.http.maxRequestsPerConnection",
             "+outlierDetection.consecutiveErrors",
-            "+outlierDetection.interval"
         ]
     );
     let bare = parse_policy(&json!({"outlierDetection": {}}))
@@ -220,5 +220,21 @@ fn hedge_delay_is_duration_or_percentile() {
     assert_eq!(parse_hedge("p99.9"), Some(HedgeDelay::Share(BasisPoints(9_990))));
     for bad in ["p100", "p", "0s", "soon", ""] {
         assert_eq!(parse_hedge(bad), None, "{bad}");
+    }
+}
+
+#[test]
+fn ejection_time_is_rounded_up_to_the_interval() {
+    for (interval, seconds) in [("0s", 30), ("10s", 30), ("20s", 40), ("1m", 60)] {
+        let read = parse_policy(&json!({"outlierDetection": {"interval": interval}}));
+        assert_eq!(read.outliers.map(|it| it.base.as_secs()), Some(seconds));
+    }
+}
+
+#[test]
+fn only_an_upgrade_to_http2_warns() {
+    for (value, warnings) in [("DEFAULT", 0), ("DO_NOT_UPGRADE", 0), ("UPGRADE", 1)] {
+        let policy = json!({"connectionPool": {"http": {"h2UpgradePolicy": value}}});
+        assert_eq!(read_spec("pay", &policy).1.len(), warnings);
     }
 }
