@@ -200,3 +200,20 @@ fn unregistered_egress_gateway_warns() {
         assert_eq!(text.split(';').next(), Some(expected));
     }
 }
+
+#[test]
+fn traffic_policies_that_gain_an_effect_are_named() {
+    for (host, policy, is_named) in [
+        ("api.example.com", json!({"outlierDetection": {}}), true),
+        ("api.example.com", json!({"tls": {"mode": "SIMPLE"}}), false),
+        ("*.example.com", json!({"tls": {"mode": "ISTIO_MUTUAL"}}), true),
+        ("db.data", json!({"tls": {"mode": "SIMPLE"}}), true),
+        ("pay", json!({"outlierDetection": {"interval": "1m"}}), true),
+        ("pay", json!({"outlierDetection": {"interval": "10s"}}), false),
+    ] {
+        let spec = json!({"host": host, "trafficPolicy": policy});
+        let parsed = crate::rules::ParsedObject::parse(build_object("DestinationRule", "it", &spec));
+        let warning = upgrade::warn_about_new_effects(&View::default(), &parsed);
+        assert_eq!(warning.is_some(), is_named, "{spec}");
+    }
+}

@@ -17,6 +17,7 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
             .any(|it| matches!(&it.rule, Spec::Outside(entry) if entry.has_host(&name.to_string()))),
         _ => !host.is_mesh_wildcard(),
     };
+    let mentions = |text: &str| parsed.object.body.contains(text);
     let what = match &parsed.rule {
         Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => "a wildcard for services",
         Spec::Destinations(rule) if rule.subsets.iter().flat_map(|it| it.labels.iter()).any(is_place) => {
@@ -29,7 +30,26 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
                     .service()
                     .is_some_and(|it| it.namespace() == parsed.object.id.namespace()) =>
         {
-            "TLS for a host that ends with its namespace"
+            "TLS for a host that ends with its namespace, or for endpoints without a proxy"
+        }
+        Spec::Destinations(rule) => rule.all_policies().find_map(|policy| {
+            let tls = policy.tls.as_ref();
+            if is_external(&rule.host) && policy.has_limits() {
+                Some("connectionPool or outlierDetection for a host outside the mesh")
+            } else if !is_external(&rule.host) && tls.is_some() {
+                Some("TLS for a service's endpoints without a proxy")
+            } else if matches!(rule.host, RuleHost::Wildcard(_)) && tls.is_some_and(|it| it.unsupported.is_some()) {
+                Some("unsupported TLS settings for a wildcard")
+            } else {
+                let is_longer = policy.outliers.as_ref()?.is_base_rounded;
+                is_longer.then_some("an outlierDetection.interval that lengthens ejections")
+            }
+        })?,
+        Spec::Outside(entry) if !entry.subject_alt_names.is_empty() => "subjectAltNames",
+        Spec::Telemetry(spec)
+            if spec.collector.is_some() && mentions("\"jaeger\"") && !mentions("isthmus.dev/collector") =>
+        {
+            "the provider jaeger"
         }
         Spec::Routes(routes) => {
             let (hosts, rules) = (routes.parents.iter().map(|it| &it.host), || routes.rules.iter());
