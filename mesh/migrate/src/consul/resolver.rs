@@ -33,10 +33,11 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'_>, outp
         output.destination_rule(body, service, part);
     }
     body.get("prioritizeByLocality").note_if_nonzero("is always on");
-    let order = read_failover(entries, service, &body.get("failover"));
+    let (order, fallback) = read_failover(entries, service, &body.get("failover"));
     let allowed = read_regions(entries, &body.get("redirect")).and_then(non_empty);
-    if !order.is_empty() || allowed.is_some() {
-        let spec = json!({"service": service.name, "order": non_empty(order), "allowedRegions": allowed});
+    if !order.is_empty() || allowed.is_some() || !fallback.is_empty() {
+        let (order, fallback) = (non_empty(order), non_empty(fallback));
+        let spec = json!({"service": service.name, "order": order, "allowedRegions": allowed, "fallback": fallback});
         output.add(body, "FailoverPolicy", &service.namespace, &service.name, spec);
     }
 }
@@ -112,8 +113,9 @@ pub(super) fn read_duration(field: &Field<'_>) -> Option<String> {
     }
 }
 
-fn read_failover(entries: &ConfigEntries<'_>, service: &ServiceRef, field: &Field<'_>) -> Vec<String> {
-    let mut order = Vec::new();
+/// Returns the `order` and the `fallback` of a FailoverPolicy.
+fn read_failover(entries: &ConfigEntries<'_>, service: &ServiceRef, field: &Field<'_>) -> (Vec<String>, Vec<Value>) {
+    let (mut order, mut fallback) = (Vec::new(), Vec::new());
     for (subset, failover) in field.entries() {
         if subset != "*" {
             failover.note("applies to all subsets");
@@ -122,19 +124,26 @@ fn read_failover(entries: &ConfigEntries<'_>, service: &ServiceRef, field: &Fiel
             .get("policy")
             .note_if_nonzero("is left out: regions are tried in the listed order");
         for target in std::iter::once(failover.clone()).chain(failover.get("targets").items()) {
-            let is_same_subset = target
-                .get("serviceSubset")
-                .nonempty_text()
-                .is_none_or(|it| it == subset);
-            if entries.resolve_target(&target, service).as_ref() != Some(service) || !is_same_subset {
-                target.error(
-                    "names another service, namespace or subset; a service fails over only to itself in other regions",
-                );
+            let to_subset = target.get("serviceSubset").nonempty_text();
+            let Some(to) = entries.resolve_target(&target, service) else {
+                continue;
+            };
+            let datacenters = target.get("datacenters").items();
+            let mut regions: Vec<_> = datacenters
+                .iter()
+                .filter_map(|it| resolve_region(entries, it))
+                .collect();
+            regions.extend(read_regions(entries, &target).unwrap_or_default());
+            if to != *service || to_subset.is_some_and(|it| it != subset) {
+                target
+                    .note("is used only when no region can serve the service; its own FailoverPolicy picks the region");
+                let item = json!({"service": to.host(), "subset": to_subset});
+                if entries.require_meshed(&target, &to).is_some() && !fallback.contains(&item) {
+                    fallback.push(item);
+                }
                 continue;
             }
-            let datacenters = target.get("datacenters").items();
-            let regions = datacenters.iter().filter_map(|it| resolve_region(entries, it));
-            for region in regions.chain(read_regions(entries, &target).unwrap_or_default()) {
+            for region in regions {
                 failover.note(FAILOVER_NOTE);
                 if !order.contains(&region) {
                     order.push(region);
@@ -142,5 +151,5 @@ fn read_failover(entries: &ConfigEntries<'_>, service: &ServiceRef, field: &Fiel
             }
         }
     }
-    order
+    (order, fallback)
 }

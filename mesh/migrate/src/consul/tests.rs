@@ -119,7 +119,6 @@ fn what_has_no_equivalent_is_an_error_and_writes_nothing() {
             ),
             "joined by",
         ),
-        (resolver("a", "{failover: {'*': {service: b}}}"), "only to itself"),
         (export("{samenessGroup: gone}"), "is not in the input"),
         (export("{peer: all}"), "region name"),
         (
@@ -308,4 +307,14 @@ fn redirect_to_a_region_cannot_be_combined_with_a_local_destination() {
         "{splits: [{weight: 50}, {weight: 50, service: next}]}",
     );
     convert(&(redirect + &splitter), None).assert_finding("error: spec.splits[1]: also goes to the region");
+}
+
+#[test]
+fn failover_to_another_service_or_subset_becomes_a_fallback() {
+    let spec = "{failover: {'*': {targets: [{peer: us}, {serviceSubset: old}, {service: sorry}]}}}";
+    let converted = convert(&build_crd("ServiceResolver", "pay", spec), Some(DefaultPolicy::Allow));
+    let policy = converted.spec("FailoverPolicy", "pay");
+    assert_eq!(policy["order"], yaml("[us]"));
+    assert_eq!(policy["fallback"][0]["subset"], "old");
+    assert!(policy["fallback"][1]["service"].as_str().unwrap().starts_with("sorry."));
 }
