@@ -1,5 +1,7 @@
 //! Reports what behaves differently than in Istio. Its objects need no conversion. Deterministic, no I/O.
 
+mod providers;
+
 use mesh_core::{
     rules::{FindingSeverity, join_field_path, parse_object},
     yaml::read_documents,
@@ -9,6 +11,7 @@ use serde_json::Value;
 use crate::{
     detect::SourceMesh,
     input::Input,
+    output::Output,
     report::Severity,
     source::{Field, Source},
 };
@@ -76,9 +79,9 @@ const DIFFERENCES: [(&str, &str, &str); 16] = [
     ),
 ];
 
-pub(crate) fn report(input: &Input<'_>) {
+pub(crate) fn report(input: &Input<'_>, output: &mut Output) {
     for source in input.of_mesh(SourceMesh::Istio) {
-        report_object(source);
+        report_object(input, source, output);
     }
     for source in input
         .of_kind("", "ConfigMap")
@@ -91,7 +94,7 @@ pub(crate) fn report(input: &Input<'_>) {
         match read_documents(text) {
             Ok(documents) => documents
                 .iter()
-                .for_each(|document| report_mesh_config(&field, &document.value())),
+                .for_each(|document| report_mesh_config(input, &field, &document.value(), output)),
             Err(error) => field.error(error.to_string()),
         }
     }
@@ -106,7 +109,7 @@ pub(crate) fn report(input: &Input<'_>) {
     }
 }
 
-fn report_object(source: &Source) {
+fn report_object(input: &Input<'_>, source: &Source, output: &mut Output) {
     let mut object = source.root().raw().clone();
     let alternative = match source.kind() {
         "WasmPlugin" | "TrafficExtension" => Some("use an ExternalAuthorization or a VirtualService"),
@@ -137,7 +140,7 @@ fn report_object(source: &Source) {
     }
     let values = source.spec().get("values");
     for config in [source.spec().get("meshConfig"), values.get("meshConfig")] {
-        report_mesh_config(&config, config.peek());
+        report_mesh_config(input, &config, config.peek(), output);
     }
     let root = values.get("global").get("istioNamespace");
     if root.text().is_some_and(|name| name != "istio-system") {
@@ -169,8 +172,9 @@ fn report_differences(field: &Field<'_>) {
 }
 
 /// A setting is an error if more is allowed without it.
-fn report_mesh_config(origin: &Field<'_>, config: &Value) {
+fn report_mesh_config(input: &Input<'_>, origin: &Field<'_>, config: &Value, output: &mut Output) {
     use Severity::{Error, Note};
+    providers::convert(input, origin, config, output);
     for (key, value) in config.as_object().into_iter().flatten() {
         let (severity, advice) = match key.as_str() {
             "outboundTrafficPolicy" if value["mode"] == "ALLOW_ANY" => continue,
@@ -182,7 +186,8 @@ fn report_mesh_config(origin: &Field<'_>, config: &Value) {
                 Error,
                 "write cluster.local in policies, or their DENY rules stop matching",
             ),
-            "extensionProviders" | "defaultProviders" => (Note, "write an ExternalAuthorization or a Telemetry"),
+            "extensionProviders" => continue,
+            "defaultProviders" => (Note, "write a Telemetry"),
             "serviceSettings" => (
                 Error,
                 "write a FailoverPolicy with `localOnly` for cluster-local services",

@@ -58,7 +58,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     linkerd::convert(&input, &mut output);
     cilium::convert(&input, &mut output);
     reject_redefinitions(&input, &mut output);
-    istio::report(&input);
+    istio::report(&input, &mut output);
     annotations::report(&input);
     Migration {
         objects: output.finish(&sources),

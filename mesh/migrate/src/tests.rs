@@ -147,3 +147,16 @@ fn what_osm_may_have_denied_by_default_is_reported() {
         convert(&pods, default).assert_finding(finding);
     }
 }
+
+#[test]
+fn extension_providers_become_a_collector_and_external_authorizations() {
+    let spec = "meshConfig: {extensionProviders: [{name: opa, envoyExtAuthzGrpc: {service: opa.auth, port: '9191'}}, \
+                {name: jaeger, opentelemetry: {service: jaeger.tracing, port: 4317}}]}";
+    let converted = convert(&object("install.istio.io", "IstioOperator", "a", spec), None);
+    assert_eq!(
+        converted.spec("ExternalAuthorization", "opa")["address"],
+        "opa.auth:9191"
+    );
+    let annotations = &converted.migration.objects[1]["metadata"]["annotations"];
+    assert_eq!(annotations["isthmus.dev/collector"], "http://jaeger.tracing:4317");
+}
