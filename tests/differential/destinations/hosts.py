@@ -192,3 +192,17 @@ def check_host_like_a_service(site: Site) -> None:
     expect_outcomes(
         "with one", *[(Request(f"http://{host}", dial=it), "secure") for it in (dial_address, dial_captured)]
     )
+
+
+def check_two_labels(site: Site) -> None:
+    """`vendor.dev` also reads like a name of the namespace `dev`."""
+    host, (_, endpoint) = "vendor.dev", start_endpoint("vendor")
+    timeout = build_virtual_service(host, http=[on_path("/slow", route_to(host, 80) | {"timeout": "1s"})])
+    theft = move_to("dev", build_virtual_service(host, http=[route_to("ledger.shop")]))
+    site.put(build_static_entry(host, endpoint), timeout, theft)
+    expect_outcomes("only the timeout", (Request(f"http://{host}/slow"), 504), (Request(f"http://{host}"), "vendor"))
+
+
+def check_undefined_subset(site: Site) -> None:
+    site.put(PARTNER_ENTRY, build_virtual_service("catalog", http=[route_to(PARTNER, 80, subset="tls")]))
+    expect_outcomes("no plain text", (Request(CATALOG), 502))

@@ -4,7 +4,13 @@ from differential.checks import eventually, expect, list_findings
 from differential.destinations.hosts import on_path
 from differential.istio_tasks.client import Request, expect_always
 from differential.istio_tasks.network import dial_local
-from differential.istio_tasks.objects import VERSIONS, build_destination_rule, build_virtual_service, route_to
+from differential.istio_tasks.objects import (
+    VERSIONS,
+    build_destination,
+    build_destination_rule,
+    build_virtual_service,
+    route_to,
+)
 from differential.istio_tasks.site import CATALOG, STOCK, Site
 
 PLACES = {
@@ -25,7 +31,8 @@ def check_place_subsets(site: Site) -> None:
 
 def check_partial_export(site: Site) -> None:
     site.export("eu", "catalog.shop")
-    default = route_to("catalog", subset="old") | {"mirror": {"host": "catalog-new"}}
+    split = [build_destination("catalog", subset="old") | {"weight": 70}, build_destination("ledger") | {"weight": 30}]
+    default = {"route": split, "mirror": {"host": "catalog-new"}}
     routes = build_virtual_service("catalog", http=[on_path("/new", route_to("catalog-new")), default])
     output = site.put(VERSIONS, routes)
 

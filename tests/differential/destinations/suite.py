@@ -18,6 +18,8 @@ GROUPS: Groups[Site] = {
         "foreign-route": hosts.check_foreign_route,
         "wildcard-rule": hosts.check_wildcard_rule,
         "host-like-a-service": hosts.check_host_like_a_service,
+        "two-labels": hosts.check_two_labels,
+        "undefined-subset": hosts.check_undefined_subset,
         "place-subsets": regions.check_place_subsets,
         "partial-export": regions.check_partial_export,
         "different-rules": regions.check_different_rules,

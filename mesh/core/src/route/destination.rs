@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{ClientAttributes, FailoverPolicies, RouteTarget, egress::entries::NamespacePrecedence};
 use crate::{
     model::ObjectId,
-    rules::{RouteDestination, ServiceEntrySpec, Spec},
+    rules::{ParsedObject, RouteDestination, ServiceEntrySpec, Spec},
     view::View,
 };
 
@@ -67,7 +67,8 @@ impl<'a> ExternalResolver<'a> {
             self.find_entry(&host, to.port)
         };
         let entry = entry.ok_or("no ServiceEntry for this namespace has that host and port; apply one")?;
-        if !self.is_in_allowed_regions(entry) {
+        // TLS origination can move the traffic to a port of another entry.
+        if !self.list_entries(&host).all(|(_, it)| self.is_in_allowed_regions(it)) {
             return Err(
                 "a FailoverPolicy limits the regions; give each endpoint of its ServiceEntry an allowed locality",
             );
@@ -89,19 +90,25 @@ impl<'a> ExternalResolver<'a> {
         })
     }
 
-    /// Finds the client's entry. The route's namespace must see it too, or a route could use another team's private host.
-    fn find_entry(&self, host: &str, port: Option<u16>) -> Option<&ServiceEntrySpec> {
-        let entries = self
-            .view
+    fn list_entries(&self, host: &str) -> impl Iterator<Item = (&'a ParsedObject, &'a ServiceEntrySpec)> {
+        self.view
             .service_entries
             .iter()
-            .filter_map(|parsed| match &parsed.rule {
-                Spec::Outside(entry) if entry.has_host(host) && port.is_none_or(|port| entry.has_port(port)) => {
+            .filter_map(move |parsed| match &parsed.rule {
+                Spec::Outside(entry)
+                    if entry.has_host(host) && self.client.is_in_namespaces(entry.clients.as_ref()) =>
+                {
                     Some((parsed, entry))
                 }
                 _ => None,
-            });
-        let visible = entries.filter(|(_, entry)| self.client.is_in_namespaces(entry.clients.as_ref()));
+            })
+    }
+
+    /// Finds the client's entry. The route's namespace must see it too, or a route could use another team's private host.
+    fn find_entry(&self, host: &str, port: Option<u16>) -> Option<&ServiceEntrySpec> {
+        let visible = self
+            .list_entries(host)
+            .filter(|(_, entry)| port.is_none_or(|port| entry.has_port(port)));
         let (_, entry) = visible.min_by_key(|&(parsed, entry)| {
             let matching = entry
                 .hosts

@@ -28,11 +28,11 @@ use super::{
     table::delegate::{inline_delegates, is_only_delegate},
 };
 use crate::{
-    model::{Labels, Namespace, ObjectId, ServiceName, Timestamp},
+    model::{Namespace, ObjectId, ServiceName, Timestamp},
     names::host::strip_service_suffix,
     rules::{
         ClientTlsSettings, DestinationRuleSpec, EgressPolicySpec, ParsedObject, RequestAttributes, RouteMatch,
-        RouteRule, RouteSet, RuleHost, ServiceEntrySpec, Spec, TrafficKind, TrafficPolicy,
+        RouteRule, RouteSet, RuleHost, Spec, TrafficKind, TrafficPolicy,
         access::{NormalizedPath, is_root_namespace},
     },
     view::View,
@@ -92,20 +92,6 @@ impl ExternalRoute {
     #[must_use]
     pub fn depends_on_protocol(&self) -> bool {
         self.tls.is_some() || self.virtual_service.is_some() || self.limits.is_some()
-    }
-
-    /// Keeps the endpoints that have `labels`. None is left if a gateway connects, because it knows no subset.
-    fn keep_subset(&mut self, entry: &ServiceEntrySpec, labels: Option<&Labels>) {
-        let is_member = entry
-            .endpoints
-            .iter()
-            .map(|it| labels.is_some_and(|labels| it.labels.has_all(labels)));
-        if is_member.clone().all(|it| it) {
-            return;
-        }
-        let all = std::iter::zip(self.endpoints.drain(..), self.weights.drain(..)).zip(is_member);
-        let kept = all.filter_map(|(endpoint, is_member)| (is_member && self.gateway.is_none()).then_some(endpoint));
-        (self.endpoints, self.weights) = kept.unzip();
     }
 
     /// Returns the indexes of `endpoints` in the order in which to try them: a random order in which each comes next
@@ -307,8 +293,8 @@ impl EgressRoutes {
             port,
             virtual_service: virtual_service.cloned(),
         };
-        if let (Some(entry), Some(subset)) = (entry, picked.and_then(|it| it.subset.as_deref())) {
-            route.keep_subset(entry, self.find_subset_labels(host, subset));
+        if let Some(picked) = picked {
+            self.narrow_route(&mut route, host, entry, picked);
         }
         self.check_guardrails(&route, now).map(|()| route)
     }

@@ -11,7 +11,7 @@ use crate::{
 /// Marks an object from which something was left out.
 pub(super) const PARTIAL_ANNOTATION: &str = "registry.isthmus.dev/partial";
 
-/// Leaves out the rules that lead to hosts which are not exported, and such mirrors and backends without weight. Returns
+/// Leaves out the backends and mirrors that are not exported, and the rules that mostly lead to them. Returns
 /// `None` if that would take the default rule, since the peer's clients would then get 404.
 #[must_use]
 pub fn redact_routes(
@@ -28,11 +28,10 @@ pub fn redact_routes(
     {
         return Some(object.clone());
     }
+    // Without a majority of its weight, a rule could give all requests to a canary.
     let is_lost = |rule: &RouteRule| {
-        rule.action
-            .backends()
-            .iter()
-            .any(|it| it.weight > 0 && is_hidden(&it.to.host))
+        let hidden = rule.action.backends().iter().filter(|it| is_hidden(&it.to.host));
+        hidden.map(|it| f64::from(it.weight)).sum::<f64>() * 2.0 > rule.action.total_weight()
     };
     let mut body: Value = serde_json::from_str(&object.body).ok()?;
     for rules in routes.rules.chunk_by(|one, next| one.traffic == next.traffic) {

@@ -43,7 +43,7 @@ impl Dispatcher<'_> {
         match rules.route_to(dialed, Some(&to.host), port, Some(to), clock::wall()) {
             Err(by) => Err(OutboundError::egress_denied(&target, by)),
             Ok(route) if route.endpoints.is_empty() => {
-                let reason = "the subset selects no endpoint of its ServiceEntry, or an egress gateway would ignore it";
+                let reason = "the rule's subset is undefined or empty, or an egress gateway would ignore its choice";
                 Err(OutboundError::external_failed(&target, reason.to_owned()))
             }
             Ok(route) => Ok((target, route)),

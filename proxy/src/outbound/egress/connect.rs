@@ -111,7 +111,13 @@ impl EgressState {
 
     /// The rules for a port of a host that is no service.
     pub(crate) fn route_table(&self, host: &str, port: u16, protocol: Protocol) -> Arc<RouteTable> {
-        self.rules.load_table(&self.shared.views.load(), host, port, protocol)
+        let own = &self.shared.routes.builder;
+        self.rules.load_table(
+            &self.shared.views.load(),
+            (host, port, protocol),
+            &own.locality,
+            &own.cluster,
+        )
     }
 
     /// Whether rules take all requests or all connections of a port, so that the host need not exist.

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::EgressRoutes;
 use crate::{
-    model::Protocol,
+    model::{ClusterId, Locality, Protocol},
     route::{ClientAttributes, LiveClient, RouteTable},
     view::View,
 };
@@ -48,15 +48,27 @@ impl EgressRoutesCache {
         Arc::clone(&self.compile(view).routes)
     }
 
-    /// See [`EgressRoutes::compile_table`].
+    /// Returns the rules for a port of a host that is not a registered service. The client's place must not change.
     #[doc(hidden)]
-    pub fn load_table(&self, view: &Arc<View>, host: &str, port: u16, protocol: Protocol) -> Arc<RouteTable> {
+    pub fn load_table(
+        &self,
+        view: &Arc<View>,
+        (host, port, protocol): (&str, u16, Protocol),
+        locality: &Locality,
+        cluster: &ClusterId,
+    ) -> Arc<RouteTable> {
         let compiled = self.compile(view);
         let mut tables = compiled.tables.lock();
         if tables.len() >= TABLES_MAX {
             tables.clear();
         }
-        let compile = || Arc::new(compiled.routes.compile_table(view, host, port, protocol));
+        let compile = || {
+            Arc::new(compiled.routes.compile_table(
+                view,
+                (host, port, protocol),
+                &compiled.client.placed_in(locality, cluster),
+            ))
+        };
         Arc::clone(tables.entry((host.into(), port, protocol)).or_insert_with(compile))
     }
 

@@ -2,11 +2,15 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use super::{EgressRoutes, canonicalize_host, entries::NamespacePrecedence, find_by_host, find_by_wildcard};
+use super::{
+    EgressRoutes, ExternalRoute, canonicalize_host, entries::NamespacePrecedence, find_by_host, find_by_wildcard,
+};
 use crate::{
     model::{Labels, Namespace},
     route::ExternalTarget,
-    rules::{ClientTlsSettings, DestinationRuleSpec, ParsedObject, RouteRule, TrafficKind, TrafficPolicy},
+    rules::{
+        ClientTlsSettings, DestinationRuleSpec, ParsedObject, RouteRule, ServiceEntrySpec, TrafficKind, TrafficPolicy,
+    },
 };
 
 impl EgressRoutes {
@@ -111,7 +115,34 @@ impl EgressRoutes {
             .is_some_and(DestinationRuleSpec::has_tls)
     }
 
-    pub(super) fn find_subset_labels(&self, host: &str, name: &str) -> Option<&Labels> {
+    /// Keeps the endpoints of the picked subset. None is left if it is undefined, since it may have been what sets TLS, or
+    /// if a gateway connects and would choose otherwise.
+    pub(super) fn narrow_route(
+        &self,
+        route: &mut ExternalRoute,
+        host: &str,
+        entry: Option<&ServiceEntrySpec>,
+        picked: &ExternalTarget,
+    ) {
+        let all = Labels::default();
+        let labels = picked
+            .subset
+            .as_deref()
+            .map_or(Some(&all), |name| self.find_subset_labels(host, name));
+        let listed = entry.into_iter().flat_map(|entry| &entry.endpoints);
+        let is_member = Vec::from_iter(listed.map(|it| labels.is_some_and(|labels| it.labels.has_all(labels))));
+        let is_narrowed = is_member.contains(&false);
+        let has_other_tls =
+            || self.tls_origination(host, route.port, Some(picked)) != self.tls_origination(host, route.port, None);
+        if labels.is_none() || route.gateway.is_some() && (is_narrowed || has_other_tls()) {
+            route.endpoints.clear();
+        } else if is_narrowed {
+            let all = std::iter::zip(route.endpoints.drain(..), route.weights.drain(..)).zip(is_member);
+            (route.endpoints, route.weights) = all.filter_map(|(it, is_member)| is_member.then_some(it)).unzip();
+        }
+    }
+
+    fn find_subset_labels(&self, host: &str, name: &str) -> Option<&Labels> {
         let rules = self
             .find_destination_rules(host)
             .filter_map(|parsed| parsed.rule.destination_rule());

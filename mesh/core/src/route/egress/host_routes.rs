@@ -4,21 +4,39 @@ use super::{EgressRoutes, canonicalize_host, entries::NamespacePrecedence, find_
 use crate::{
     model::{Protocol, ServiceName},
     route::{
-        RouteEntry, RouteTable, RouteTarget,
+        ClientAttributes, RouteEntry, RouteTable, RouteTarget,
         matcher::{may_be_external, parse_host_name},
     },
     rules::{DestinationRuleSpec, ParsedObject, RouteSet},
     view::View,
 };
 
+fn has_tls(parsed: &ParsedObject) -> bool {
+    parsed.rule.destination_rule().is_some_and(DestinationRuleSpec::has_tls)
+}
+
 impl EgressRoutes {
     /// Compiles the rules for a port of a host that is not a registered service.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn compile_table(&self, view: &View, host: &str, port: u16, protocol: Protocol) -> RouteTable {
+    pub(super) fn compile_table(
+        &self,
+        view: &View,
+        (host, port, protocol): (&str, u16, Protocol),
+        client: &ClientAttributes,
+    ) -> RouteTable {
         let host = canonicalize_host(host);
         if let Some(parsed) = self.find_external_routes(view, &host) {
-            return RouteTable::compile_external(view, parsed, (&host, port, protocol), &self.client);
+            return RouteTable::compile_external(view, parsed, (&host, port, protocol), client);
+        }
+        // `vendor.dev` is then no name of the namespace `dev`.
+        let is_declared =
+            self.entries.namespace_of(&host).is_some() || self.find_destination_rules(&host).any(|it| has_tls(it));
+        if is_declared
+            && client
+                .namespace
+                .as_ref()
+                .is_none_or(|own| may_be_external(&host, view, own))
+        {
+            return RouteTable::default();
         }
 
         let table = self.client.namespace.as_ref().and_then(|own| {
@@ -28,7 +46,7 @@ impl EgressRoutes {
                 region: name.region,
                 ..RouteTarget::new(name.service, port, protocol)
             };
-            Some(RouteTable::compile(view, entry, &target, &self.client))
+            Some(RouteTable::compile(view, entry, &target, client))
         });
         // The rules of a service that has not started yet lead nowhere, and it stays unknown.
         let is_usable = |entry: &RouteEntry| entry.targets.is_empty() || entry.destinations().next().is_some();
@@ -53,7 +71,7 @@ impl EgressRoutes {
     /// no more than a ServiceEntry of its own would.
     fn may_redirect(&self, parsed: &ParsedObject, host: &str) -> bool {
         let rules = self.find_destination_rules(host);
-        let with_tls = rules.filter(|it| it.rule.destination_rule().is_some_and(DestinationRuleSpec::has_tls));
+        let with_tls = rules.filter(|it| has_tls(it));
         let mut owners = with_tls
             .map(|it| it.object.id.namespace())
             .chain(self.entries.namespace_of(host));

@@ -138,7 +138,7 @@ impl ObjectReviewer<'_> {
                     && hosts.into_iter().all(is_exported)
                     && redact_routes(&parsed.object, routes, is_exported).is_some();
                 let effect = if is_partial {
-                    "these rules without those that lead there"
+                    "these rules without it"
                 } else {
                     "none of these rules"
                 };

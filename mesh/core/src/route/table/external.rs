@@ -8,7 +8,7 @@ use super::{
 use crate::{
     model::{Protocol, ServiceName},
     route::{ClientAttributes, Destination, ExternalResolver, ExternalTarget},
-    rules::{ParsedObject, RouteDestination},
+    rules::{ParsedObject, RouteBackend, RouteDestination},
     view::View,
 };
 
@@ -49,8 +49,13 @@ impl RouteTable {
                     .extend(parts.map(|(rule, matches)| RouteEntry::new(id, rule, matches, resolve, resolve_external)));
             }
         }
+        // The egress path applies timeouts and retries by itself.
+        let stays = |it: &RouteBackend| it.to.host.stands_for(host) && it.to.port.is_none_or(|own| own == port);
+        let is_idle = |it: &RouteEntry| {
+            it.rule.is_plain() && it.leads_to_requested_host() && it.rule.action.backends().iter().all(stays)
+        };
         Self {
-            entries: (!entries.is_empty()).then(|| entries.into()),
+            entries: (!entries.iter().all(is_idle)).then(|| entries.into()),
             ..Self::default()
         }
     }
