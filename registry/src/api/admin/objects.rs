@@ -17,7 +17,7 @@ use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 use mesh::{
     edge::GatewayReviewer,
     limits,
-    model::{ConfigObject, ObjectId, ServiceName, Timestamp},
+    model::{ConfigObject, ObjectId, RegionId, ServiceName, Timestamp},
     route::ObjectReviewer,
     rules::{
         self, FieldFinding, FindingSeverity, ObjectKind, Spec,
@@ -160,6 +160,12 @@ impl AdminHandler {
         {
             step.warn("spec.drill", &format!("would be skipped now: {problem}"));
         }
+        if let Spec::Limits(limit) = &rule
+            && let Some(home) = &limit.home_region
+            && let Some(problem) = check_home_region(state, &self.context.config.region, home)
+        {
+            step.warn("spec.homeRegion", &problem);
+        }
         let hold = state.object_history(&id);
         let held = hold.and_then(|hold| hold.object(&id));
         let body = rules::canonicalize_object(body, &metadata, held.as_ref());
@@ -230,6 +236,13 @@ impl AdminHandler {
         step.outcome.name = Some(target);
         Ok(step)
     }
+}
+
+/// Only a warning, because the regions may be peered later.
+fn check_home_region(state: &CatalogState, own: &RegionId, home: &RegionId) -> Option<String> {
+    let fix = "correct the name, or peer the regions";
+    (home != own && state.peer(home).is_none())
+        .then(|| format!("{home} is neither this region nor a peer, so {own} counts separately; {fix}"))
 }
 
 /// Fails as committing the command would, without changing anything.
@@ -369,7 +382,17 @@ mod tests {
     use mesh::rules::gateway::ISTIO_GATEWAY_KIND;
 
     use super::{gateways::list_replaced_gateways, *};
-    use crate::store::catalog::testing::{TestCatalog, build_tenant, parse_id};
+    use crate::store::catalog::testing::{TestCatalog, build_peer_record, build_tenant, parse_id};
+
+    #[test]
+    fn unknown_home_region_gets_a_warning() {
+        let mut world = TestCatalog::new("eu");
+        world.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+        for (home, warns) in [("eu", false), ("us", false), ("ue", true)] {
+            let problem = check_home_region(&world.state, &parse_id("eu"), &parse_id(home));
+            assert_eq!(problem.is_some(), warns, "{home}");
+        }
+    }
 
     #[test]
     fn a_dry_run_finds_conflicts_between_its_own_objects() {
