@@ -13,7 +13,7 @@ use mesh::{
 };
 use parking_lot::Mutex;
 use proto::registry::v1::{
-    CountLimitsReply, CountLimitsRequest,
+    CountLimitsReply, CountLimitsRequest, LimitCheck,
     rate_limits_client::RateLimitsClient,
     rate_limits_server::{RateLimits, RateLimitsServer},
 };
@@ -148,14 +148,13 @@ impl RateLimitApi {
         } else {
             LimitScope::Mesh
         };
-        // Binds each counter to the object that was authorized, so that a peer cannot name those of another.
-        let bind = |name: u64| hash_text(&format!("{name} {}", request.object));
         for check in &mut request.checks {
-            check.name = bind(check.name);
+            check.name = compute_check_key(check, &request.object);
         }
         let replica = request.replica.parse::<WorkloadId>().ok();
         let caps = request.usage.iter_mut().map(|usage| {
-            usage.name = bind(usage.name);
+            // As for checks, but the key already includes the rate.
+            usage.name = hash_text(&format!("{} {}", usage.name, request.object));
             let key = RateLimitKey::for_account(account.clone(), usage)?;
             let sample = UsageSample::new(usage.used, usage.refused, usage.over_ms);
             self.context
@@ -237,6 +236,13 @@ impl RateLimitApi {
     }
 }
 
+/// Binds a counter to the object that was authorized and to its rate, so that a peer can neither name the counters of
+/// another object nor set the rate for other callers.
+fn compute_check_key(check: &LimitCheck, object: &str) -> u64 {
+    let (requests, seconds, burst) = (check.requests, check.seconds, check.burst);
+    hash_text(&format!("{} {requests} {seconds} {burst} {object}", check.name))
+}
+
 /// Returns the home region according to this region's own copy of `object`, if that can apply to `account`.
 fn find_home_region(state: &CatalogState, account: &WorkloadAccount, object: &str) -> Option<RegionId> {
     let (namespace, name) = object.strip_prefix("RequestLimit ")?.split_once('/')?;
@@ -252,4 +258,27 @@ fn find_home_region(state: &CatalogState, account: &WorkloadAccount, object: &st
     .ok()?;
     let body: Value = serde_json::from_str(state.object_body(&id)?).ok()?;
     body["spec"]["homeRegion"].as_str()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::quota::exact::ExactCounters;
+
+    use super::*;
+
+    #[test]
+    fn check_with_another_rate_does_not_lift_a_limit() {
+        let mut table = ExactCounters::new(10);
+        let admitted = [u32::MAX, 1, 1].map(|burst| {
+            let mut check = LimitCheck {
+                name: 1,
+                requests: 1,
+                seconds: 60,
+                burst,
+            };
+            check.name = compute_check_key(&check, "RequestLimit shop/login");
+            table.admit(&check, Duration::ZERO).is_ok()
+        });
+        assert_eq!(admitted, [true, true, false]);
+    }
 }
