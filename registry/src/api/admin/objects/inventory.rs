@@ -50,6 +50,7 @@ impl SetInventory {
     }
 
     /// Records an apply. Applying the same files again adds no revision, so that a rollback does not restore drift.
+    /// Other files add one even if they change nothing, so that a rollback does not undo the apply before them.
     pub(super) fn record(
         &mut self,
         id: u64,
@@ -58,7 +59,7 @@ impl SetInventory {
         replaced: BTreeMap<MemberKey, EarlierVersion>,
     ) {
         let toggled = &self.members ^ &members;
-        if toggled.is_empty() && (replaced.is_empty() || digest == self.digest()) {
+        if toggled.is_empty() && (members.is_empty() || digest == self.digest()) {
             return;
         }
         self.members = members;
@@ -123,6 +124,16 @@ mod tests {
         record(&mut inventory, 1, &["a"]);
         record(&mut inventory, 2, &["a"]);
         assert_eq!(inventory.revision(), 1);
+    }
+
+    #[test]
+    fn files_that_match_a_manual_edit_add_a_revision() {
+        let mut inventory = SetInventory::default();
+        record(&mut inventory, 1, &["a"]);
+        let first = inventory.clone();
+        inventory.record(2, "edited".to_owned(), first.members.clone(), BTreeMap::new());
+        assert!(inventory.undo(2).unwrap().replaced.is_empty());
+        assert_eq!(inventory, first);
     }
 
     #[test]
