@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use self::queue::{PriorityQueue, QueuePosition};
 
-/// How often the first waiting request tries again. Nothing signals that the rate has refilled or a reservation ended.
+/// How often the first waiting request tries again. Nothing signals that the rate has refilled.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The request rate and concurrency limits of one workload.
@@ -105,8 +105,10 @@ impl LoadShedder {
         if self.queue.has_precedence_over(rank.percent()) {
             return Err(OverloadError::PriorityShed(rank));
         }
-        self.acquire_for_class(&rank, caller)
-            .ok_or(OverloadError::PriorityShed(rank))
+        self.acquire_for_class(&rank, |limiter, limit| {
+            limiter.try_acquire(&caller(), limit, self.since.elapsed())
+        })
+        .ok_or(OverloadError::PriorityShed(rank))
     }
 
     /// Waits for capacity for up to the class's `maxWait`. Cancel safe.
@@ -118,7 +120,9 @@ impl LoadShedder {
                     QueuePosition::Evicted => return None,
                     QueuePosition::Behind => entry.changed.notified().await,
                     QueuePosition::First => {
-                        if let Some(permit) = self.acquire_for_class(&rank, || Cow::Borrowed(caller)) {
+                        if let Some(permit) =
+                            self.acquire_for_class(&rank, |limiter, limit| limiter.acquire_in_turn(caller, limit))
+                        {
                             return Some(permit);
                         }
                         // Try again in either case.
@@ -131,17 +135,13 @@ impl LoadShedder {
         permit.ok_or(OverloadError::PriorityShed(rank))
     }
 
-    fn acquire_for_class<'a>(
+    fn acquire_for_class(
         &self,
         rank: &PriorityClass,
-        caller: impl FnOnce() -> Cow<'a, str>,
+        acquire: impl FnOnce(&mut ConcurrencyLimiter, u32) -> Option<Arc<str>>,
     ) -> Option<CapacityPermit<'_>> {
         let slot = match rank.concurrency_limit() {
-            Some(limit) => Some(
-                self.concurrency
-                    .lock()
-                    .try_acquire(&caller(), limit, self.since.elapsed())?,
-            ),
+            Some(limit) => Some(acquire(&mut self.concurrency.lock(), limit)?),
             None => None,
         };
         if self.charge_rate_limit(rank.percent()).is_ok() {

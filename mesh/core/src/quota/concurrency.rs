@@ -37,6 +37,15 @@ impl ConcurrencyLimiter {
         if self.taken >= limit.saturating_sub(1) && !self.contend_for_last_permit(name, limit, now) {
             return None;
         }
+        self.acquire_in_turn(name, limit)
+    }
+
+    /// Ignores reservations. The client that has one may be waiting in a queue behind this one.
+    #[doc(hidden)]
+    pub fn acquire_in_turn(&mut self, name: &str, limit: u32) -> Option<Arc<str>> {
+        if self.taken >= limit {
+            return None;
+        }
         let known = self.callers.get_key_value(name);
         let name = known.map_or_else(|| name.into(), |(name, _)| Arc::clone(name));
         self.callers.entry(Arc::clone(&name)).or_default().held += 1;
@@ -167,5 +176,16 @@ mod tests {
         assert_eq!(limiter.callers.len(), 2);
         limiter.release(&first);
         assert!(limiter.try_acquire("late", 1, Duration::from_secs(9)).is_some());
+    }
+
+    #[test]
+    fn reservation_does_not_stall_a_queue() {
+        let (mut limiter, now) = (ConcurrencyLimiter::default(), Duration::ZERO);
+        limiter.try_acquire("a", 2, now).unwrap();
+        let other = limiter.try_acquire("b", 2, now).unwrap();
+        limiter.release(&other);
+        assert!(limiter.try_acquire("a", 2, now).is_none());
+        assert!(limiter.acquire_in_turn("a", 2).is_some());
+        assert!(limiter.acquire_in_turn("b", 2).is_none());
     }
 }
