@@ -133,6 +133,9 @@ pub(crate) struct RollbackArgs {
     /// Undo the last apply of this set instead, in each named region that received it
     #[arg(long, value_name = "NAME", conflicts_with_all = ["kind", "namespace", "to"])]
     pub(crate) applyset: Option<String>,
+    /// Undo only this apply of the set, so that the command is safe to repeat [default: the newest]
+    #[arg(long, requires = "applyset", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) revision: Option<u64>,
     #[command(flatten)]
     pub(crate) others: OtherRegionArgs,
     /// Change nothing; show what would change, including the effect on requests

@@ -102,6 +102,7 @@ pub(crate) async fn rollback_object(context: &CommandContext, args: RollbackArgs
         let set = args.applyset.map(|name| ApplySetChange {
             name,
             rollback: true,
+            revision: args.revision.unwrap_or(0),
             ..ApplySetChange::default()
         });
         return run_change(context, args.others.list_options(&context.global), request, set).await;

@@ -9,6 +9,7 @@ use crate::{
     cmd::CommandContext,
     connect::{RegistryAdminClient, none_if_unimplemented, rpc},
     failure::{CliError, CliExitCode, CliResult},
+    render::print_stderr,
 };
 
 /// From this feature level on, all nodes of a region undo expired changes.
@@ -101,7 +102,7 @@ pub(super) async fn send_change(runs: &mut [RegionRun], mut request: ApplyChange
             run.send(&request).await;
         }
     }
-    if let Some(set) = &mut request.set {
+    if let Some(set) = request.set.as_mut().filter(|set| set.revision == 0) {
         let replies: Vec<_> = runs.iter().filter_map(|run| run.reply.as_ref().ok()).collect();
         let is_unknown = replies.len() == runs.len() && replies.iter().all(|it| it.revision == 0);
         if is_unknown && set.rollback {
@@ -115,6 +116,12 @@ pub(super) async fn send_change(runs: &mut [RegionRun], mut request: ApplyChange
         }
         let now_ms = clock::wall().0.unsigned_abs();
         set.revision = choose_revision(&replies, (!set.rollback).then_some(now_ms));
+        if set.rollback && set.revision > 0 {
+            print_stderr(&format!(
+                "to repeat this rollback without undoing an earlier apply, add --revision {}",
+                set.revision
+            ));
+        }
         // The first round named no revision, so it checked nothing.
         if set.rollback {
             for run in runs.iter_mut() {

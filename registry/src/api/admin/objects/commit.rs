@@ -158,6 +158,9 @@ impl AdminHandler {
             reply.counted_ms = nodes().map(|node| node.over_ms).min().unwrap_or(0).max(1);
             reply.unanswered.clone_from(&response.unanswered);
         }
+        if !response.unanswered.is_empty() {
+            risks.push("a registry node did not respond, so its proxies' requests could not be checked".to_owned());
+        }
         let is_called = |service: &ServiceName| requests.keys().any(|edge| edge.callee.service == *service);
         broken.retain(|route| route.counted_as.as_ref().is_none_or(|all| all.iter().any(is_called)));
         risks.extend(broken.into_iter().map(|route| route.text));
