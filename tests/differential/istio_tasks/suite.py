@@ -31,6 +31,7 @@ GROUPS: Groups[Site] = {
         "cluster-local": locality.check_cluster_local,
         "ingress-gateways": ingress.check_ingress_gateways,
         "secure-gateways": ingress.check_secure_gateways,
+        "terminate-mode": ingress.check_terminate_mode,
         "sni-passthrough": ingress.check_sni_passthrough,
         "gateway-api": ingress.check_gateway_api,
         "external-services": egress.check_external_services,
@@ -60,7 +61,6 @@ GROUPS: Groups[Site] = {
     "unsupported": {
         "claim-routing": authentication.check_claim_routing,
         "minimum-tls-version": authentication.check_minimum_tls_version,
-        "terminate-mode": ingress.check_terminate_mode,
         "kubernetes-ingress": ingress.check_kubernetes_ingress,
         "sidecar-tls-termination": ingress.check_sidecar_tls_termination,
         "service-entry-parent": egress.check_service_entry_parent,

@@ -18,7 +18,7 @@ use crate::{
         ParsedObject, Spec,
         gateway::{
             CaCertificates, CertificateRef, ClientCertificateMode, GATEWAY_CLASS, GatewayParentKind, GatewaySpec,
-            ListenerProtocol, ListenerSpec, NamespacedName,
+            ListenerProtocol, ListenerSpec, NamespacedName, TerminateMode,
         },
     },
     view::View,
@@ -164,19 +164,33 @@ impl Frontend {
             _ if listener.protocol.is_none() => {
                 Some(Problem::new("UnsupportedProtocol", "use HTTP, HTTPS, TLS or TCP"))
             }
+            _ if listener.terminate_mode == TerminateMode::Unsupported => Some(Problem::new(
+                "UnsupportedValue",
+                "set tls-terminate-mode to MUTUAL or OPTIONAL_MUTUAL",
+            )),
             (None, Some(problem)) => Some(Problem::new("NoValidCACertificate", &*problem.message)),
             _ => None,
         };
         let table = self.add_table();
-        if let (Some(protocol), None, None) = (listener.protocol, &conflict, &rejected)
-            && (!needs_certificate || !secrets.is_empty())
+        let is_open = rejected.is_none() && (!needs_certificate || !secrets.is_empty());
+        // A closed listener keeps its host. Otherwise a wildcard listener would serve it without client certificates.
+        if let (Some(protocol), None) = (listener.protocol, &conflict)
+            && (is_open || listener.terminate_mode != TerminateMode::Simple)
         {
+            let (secrets, validation, table) = match is_open {
+                true => (
+                    secrets.clone(),
+                    gateway.apply_terminate_mode(owner, listener, validation),
+                    table,
+                ),
+                false => (Vec::new(), None, self.add_table()),
+            };
             self.serve(EdgeListener {
                 name: format!("{owner}, listener {}", listener.name).into(),
                 port: listener.port,
                 protocol,
                 hostname: Arc::clone(&listener.hostname),
-                certificates: secrets.iter().cloned().map(CertificateRef::Secret).collect(),
+                certificates: secrets.into_iter().map(CertificateRef::Secret).collect(),
                 client_validation: validation.map(Arc::new),
                 requires_tls13: false,
                 redirects_to_https: false,
@@ -198,6 +212,35 @@ impl Frontend {
 }
 
 impl GatewayContext<'_> {
+    /// The CAs of `tls.frontend` replace those of the listener's Secrets, and the stricter mode applies.
+    fn apply_terminate_mode(
+        &self,
+        owner: &ObjectId,
+        listener: &ListenerSpec,
+        frontend: Option<ClientValidation>,
+    ) -> Option<ClientValidation> {
+        let TerminateMode::Mutual(mode) = listener.terminate_mode else {
+            return frontend;
+        };
+        if let Some(mut validation) = frontend {
+            if validation.mode != ClientCertificateMode::Required {
+                validation.mode = mode;
+            }
+            return Some(validation);
+        }
+        let references = listener.certificates.iter().flat_map(|main| {
+            let mut separate = main.clone();
+            separate.target.name = format!("{}-cacert", main.target.name).into();
+            [main.clone(), separate]
+        });
+        let secrets = references.filter_map(|it| resolve_secret(self.view, owner, &it, "InvalidCertificateRef").ok());
+        Some(ClientValidation {
+            mode,
+            authorities: secrets.map(CaCertificates::Secret).collect(),
+            subject_alt_names: Vec::new(),
+        })
+    }
+
     /// A problem without a validation means that no CA certificate is valid.
     fn resolve_validation(&self, listener: &ListenerSpec) -> (Option<ClientValidation>, Option<Problem>) {
         let of_port = self

@@ -171,3 +171,26 @@ fn only_the_ingress_namespace_and_root_namespaces_may_name_files() {
         assert_eq!(region.compiled.client_authorities().len(), expected, "{name}");
     }
 }
+
+#[test]
+fn terminate_mode_asks_for_client_certificates_or_closes_the_listener() {
+    use crate::rules::gateway::ClientCertificateMode::{Optional, Required};
+
+    for (mode, expected) in [
+        (json!("MUTUAL"), Some(Required)),
+        (json!("OPTIONAL_MUTUAL"), Some(Optional)),
+        (json!("ISTIO_MUTUAL"), None),
+        (json!(7), None),
+    ] {
+        let mut admin = https_listener("admin", "admin.a.com");
+        admin["tls"]["options"] = json!({"gateway.istio.io/tls-terminate-mode": mode});
+        let region = Region::with_gateway(json!({"listeners": [admin, https_listener("all", "*.a.com")]}));
+        let port = region.compiled.port(443).unwrap();
+        let listener = port.listener_for(Some("admin.a.com")).unwrap();
+        assert_eq!(listener.client_validation.as_ref().map(|it| it.mode), expected);
+        assert_eq!(listener.certificates.is_empty(), expected.is_none(), "{mode}");
+        assert_eq!(region.get(443, Some("www.a.com"), "admin.a.com/"), "421");
+        let gateway = region.view.local_objects_of("Gateway").next().unwrap();
+        assert!(crate::route::warn_about_new_effects(&region.view, gateway).is_some());
+    }
+}

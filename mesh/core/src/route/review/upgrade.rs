@@ -2,7 +2,10 @@
 //! Deterministic, no I/O.
 
 use crate::{
-    rules::{FieldFinding, ParsedObject, RuleHost, Spec},
+    rules::{
+        FieldFinding, ParsedObject, RuleHost, Spec,
+        gateway::{ListenerSpec, TerminateMode},
+    },
     view::View,
 };
 
@@ -18,7 +21,10 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         _ => !host.is_mesh_wildcard(),
     };
     let mentions = |text: &str| parsed.object.body.contains(text);
+    let has_mode = |listener: &ListenerSpec| listener.terminate_mode != TerminateMode::Simple;
     let what = match &parsed.rule {
+        Spec::Gateway(gateway) if gateway.listeners.iter().any(has_mode) => "a tls-terminate-mode",
+        Spec::ListenerSet(set) if set.listeners.iter().any(has_mode) => "a tls-terminate-mode",
         Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => "a wildcard for services",
         Spec::Destinations(rule) if rule.subsets.iter().flat_map(|it| it.labels.iter()).any(is_place) => {
             "a subset by place"

@@ -11,12 +11,13 @@ use crate::{
         MANAGED_BY, ObjectMetadata, SpecField,
         gateway::{
             ANY_HOST, ClientCertificateMode, FrontendValidation, GATEWAY_CLASS, GatewaySpec, LabelRequirement,
-            ListenerProtocol, ListenerSetSpec, ListenerSpec, NAMESPACE_NAME_LABEL, NamespaceFilter,
+            ListenerProtocol, ListenerSetSpec, ListenerSpec, NAMESPACE_NAME_LABEL, NamespaceFilter, TerminateMode,
         },
     },
 };
 
 const LISTENERS_MAX: usize = 64;
+const TERMINATE_MODE_OPTION: &str = "gateway.istio.io/tls-terminate-mode";
 
 pub(in crate::rules) fn read_gateway(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> GatewaySpec {
     let (own, class) = (&metadata.namespace, spec.get("gatewayClassName").required());
@@ -110,8 +111,7 @@ fn read_listener(field: &SpecField<'_>, owner: &ObjectMetadata) -> Option<Listen
     if certificates.is_empty() && protocol.is_some_and(ListenerProtocol::terminates_tls) {
         references.warn_keep_checking("names no Secret, so the listener is not served");
     }
-    tls.get("options")
-        .warn_if_present("has no effect: isthmus defines no options");
+    let terminate_mode = read_terminate_mode(&tls.get("options"), protocol);
     if protocol == Some(ListenerProtocol::Tcp) {
         hostname.reject_if_present("does not apply to TCP, which has no host names; remove it");
     }
@@ -127,7 +127,29 @@ fn read_listener(field: &SpecField<'_>, owner: &ObjectMetadata) -> Option<Listen
         certificates,
         namespaces,
         kinds,
+        terminate_mode,
     })
+}
+
+/// Never rejects, because stored objects may have options of any type.
+fn read_terminate_mode(options: &SpecField<'_>, protocol: Option<ListenerProtocol>) -> TerminateMode {
+    let mode = options.raw().and_then(|all| all.get(TERMINATE_MODE_OPTION));
+    let no_effect = format!("has no effect: the only option is {TERMINATE_MODE_OPTION}, where TLS is terminated");
+    let Some(mode) = mode.filter(|_| protocol.is_some_and(ListenerProtocol::terminates_tls)) else {
+        options.warn_if_present(&no_effect);
+        return TerminateMode::Simple;
+    };
+    options.warn_other_keys(&[TERMINATE_MODE_OPTION], &no_effect);
+    match mode.as_str() {
+        Some("SIMPLE") => TerminateMode::Simple,
+        Some("MUTUAL") => TerminateMode::Mutual(ClientCertificateMode::Required),
+        Some("OPTIONAL_MUTUAL") => TerminateMode::Mutual(ClientCertificateMode::Optional),
+        _ => {
+            let text = "is not supported, so the listener refuses all clients; use MUTUAL or OPTIONAL_MUTUAL";
+            options.get(TERMINATE_MODE_OPTION).warn(text);
+            TerminateMode::Unsupported
+        }
+    }
 }
 
 fn read_protocol(field: &SpecField<'_>, tls: &SpecField<'_>) -> Option<ListenerProtocol> {

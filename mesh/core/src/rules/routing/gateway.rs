@@ -205,6 +205,15 @@ pub struct ListenerSpec {
     pub namespaces: NamespaceFilter,
     /// The allowed route kinds, with a `group/` prefix if that is not the Gateway API's. Empty means the protocol's.
     pub kinds: Vec<Box<str>>,
+    pub(crate) terminate_mode: TerminateMode,
+}
+
+/// Istio's listener option `gateway.istio.io/tls-terminate-mode`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TerminateMode {
+    Simple,
+    Mutual(ClientCertificateMode),
+    Unsupported,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
