@@ -47,7 +47,7 @@ pub use istio::telemetry;
 pub use istio::workload_entry::WorkloadEntrySpec;
 pub use matching::host::{RouteDestination, RuleHost, read_host};
 pub use matching::ip_net::IpRange;
-pub use matching::matches::{GatewayScope, MatchScope, RequestAttributes, RouteMatch};
+pub use matching::matches::{ClaimMatch, GatewayScope, MatchScope, RequestAttributes, RouteMatch};
 pub(crate) use matching::path_prefix::PathPrefixFilter;
 pub use matching::pattern::StringMatcher;
 pub use metadata::{API_VERSION, MANAGED_BY, ObjectMetadata};

@@ -195,7 +195,7 @@ impl EdgeHandler {
         // A preflight request has no credentials, and its rule answers it without a backend.
         let is_preflight = call.head.method == Method::OPTIONS
             && self
-                .find_rule(&gateway, client, &call.head, &authority)
+                .find_rule(&gateway, client, &call.head, &authority, None)
                 .is_some_and(|rule| route_action::is_cors_preflight(&rule.entry.rule, call));
         let admitted = match check_declared_length(call, body.bytes_max) {
             Ok(()) if filter.has_policies() && !is_preflight => {
@@ -205,7 +205,8 @@ impl EdgeHandler {
             Ok(()) => Ok(None),
             Err(denial) => Err(denial.into()),
         };
-        let decision = match_request(&gateway, &self.connection, client, &call.head, &authority);
+        let verified = admitted.as_ref().ok().and_then(Option::as_ref);
+        let decision = match_request(&gateway, &self.connection, client, &call.head, &authority, verified);
         if let (Err(_), Ok(EdgeDecision::Rule(rule, _))) = (&admitted, decision) {
             *selected = Some(Arc::clone(rule));
         }
@@ -261,8 +262,9 @@ impl EdgeHandler {
         client: IngressClient,
         head: &Parts,
         authority: &Authority,
+        token: Option<&JwtClaims>,
     ) -> Option<&'a EdgeRule> {
-        match match_request(gateway, &self.connection, client, head, authority) {
+        match match_request(gateway, &self.connection, client, head, authority, token) {
             Ok(EdgeDecision::Rule(rule, _)) => Some(rule),
             _ => None,
         }
@@ -285,7 +287,13 @@ impl EdgeHandler {
     async fn wait_until_revoked(&self, request: &AdmittedRequest) {
         let (state, origin) = (&self.state, describe_origin(&self.connection, request.client));
         let is_routed = |gateway: &_| {
-            let rule = self.find_rule(gateway, request.client, &request.head, &request.authority);
+            let rule = self.find_rule(
+                gateway,
+                request.client,
+                &request.head,
+                &request.authority,
+                request.token.as_ref(),
+            );
             rule.is_some_and(|rule| {
                 request
                     .backend
@@ -352,10 +360,11 @@ fn match_request<'a>(
     client: IngressClient,
     head: &Parts,
     authority: &Authority,
+    token: Option<&JwtClaims>,
 ) -> Result<EdgeDecision<'a>, &'static str> {
     let (port, listener) = (connection.port, connection.listener.as_deref());
     let request = request_target::request_attributes(head, authority.as_str());
-    gateway.route_unambiguous_request(port, listener, client.is_https, &request)
+    gateway.route_authenticated_request(port, listener, client.is_https, &request, token)
 }
 
 /// The route's kind decides. If the request did, any client could make a backend fail until it is ejected.
@@ -504,6 +513,7 @@ mod tests {
             client,
             &head,
             &Authority::from_static("shop.example"),
+            None,
         )
         .ok()?
         {

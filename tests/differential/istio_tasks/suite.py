@@ -45,6 +45,7 @@ GROUPS: Groups[Site] = {
         "authentication-policy": authentication.check_authentication_policy,
         "mtls-migration": authentication.check_mtls_migration,
         "claim-to-header": authentication.check_claim_to_header,
+        "claim-routing": authentication.check_claim_routing,
         "plugged-in-ca": authentication.check_plugged_in_ca,
         "authz-http": authorization.check_http,
         "authz-tcp": authorization.check_tcp,
@@ -59,7 +60,6 @@ GROUPS: Groups[Site] = {
     },
     # These assert Istio's result for features that Isthmus lacks, so they fail.
     "unsupported": {
-        "claim-routing": authentication.check_claim_routing,
         "minimum-tls-version": authentication.check_minimum_tls_version,
         "kubernetes-ingress": ingress.check_kubernetes_ingress,
         "sidecar-tls-termination": ingress.check_sidecar_tls_termination,

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::rules::{
     RequestAttributes,
-    access::{NormalizedPath, percent_decode},
+    access::{JwtClaims, NormalizedPath, percent_decode},
 };
 
 impl CompiledGateway {
@@ -25,13 +25,27 @@ impl CompiledGateway {
         is_https: bool,
         request: &RequestAttributes<'_>,
     ) -> Result<EdgeDecision<'_>, &'static str> {
-        let decision = self.route_request(port, chosen, is_https, request);
+        self.route_authenticated_request(port, chosen, is_https, request, None)
+    }
+
+    /// Like [`Self::route_unambiguous_request`], with the claims of the request's verified JWT.
+    #[doc(hidden)]
+    pub fn route_authenticated_request(
+        &self,
+        port: u16,
+        chosen: Option<&EdgeListener>,
+        is_https: bool,
+        request: &RequestAttributes<'_>,
+        token: Option<&JwtClaims>,
+    ) -> Result<EdgeDecision<'_>, &'static str> {
+        let route = |request: &RequestAttributes<'_>| self.route_with_token(port, chosen, is_https, request, token);
+        let decision = route(request);
         let normalized = NormalizedPath::new(request.path);
         let (EdgeDecision::Rule(rule, _), Some(path)) = (decision, normalized.decoded()) else {
             return Ok(decision);
         };
         let is_treated_alike = |path: &str| {
-            let other = self.route_request(port, chosen, is_https, &RequestAttributes { path, ..*request });
+            let other = route(&RequestAttributes { path, ..*request });
             matches!(other, EdgeDecision::Rule(other, _) if has_same_verdict(rule, other))
         };
         let is_harmless = || {
@@ -40,11 +54,11 @@ impl CompiledGateway {
                 && list_readings(request.path).iter().all(|it| is_treated_alike(it))
         };
         let (rule, decoded) = (&rule.entry.rule, RequestAttributes { path, ..*request });
-        let is_ambiguous = match self.route_request(port, chosen, is_https, &decoded) {
+        let is_ambiguous = match route(&decoded) {
             EdgeDecision::Rule(other, _) if Arc::ptr_eq(&other.entry.rule, rule) => false,
             _ if has_hidden_separator(request.path) => true,
             // A rule may be written with escapes such as `%20`. The decoded path then falls to a wider rule, or to none.
-            EdgeDecision::Rule(_, Some(test)) => !test.matches(request),
+            EdgeDecision::Rule(_, Some(test)) => !test.matches_with_token(request, token),
             _ => false,
         };
         if is_ambiguous && !is_harmless() {

@@ -18,6 +18,7 @@ use crate::{
     model::{ObjectId, ServiceName},
     rules::{
         ParsedObject, RequestAttributes, RouteMatch, Spec,
+        access::JwtClaims,
         gateway::{CaCertificates, CertificateRef, NamespacedName},
     },
     view::View,
@@ -276,6 +277,17 @@ impl CompiledGateway {
         is_https: bool,
         request: &RequestAttributes<'_>,
     ) -> EdgeDecision<'_> {
+        self.route_with_token(port, chosen, is_https, request, None)
+    }
+
+    pub(super) fn route_with_token(
+        &self,
+        port: u16,
+        chosen: Option<&EdgeListener>,
+        is_https: bool,
+        request: &RequestAttributes<'_>,
+        token: Option<&JwtClaims>,
+    ) -> EdgeDecision<'_> {
         let host = normalize_host(request.host_without_port());
         let listener = self.port(port).and_then(|port| port.find_listener(&host));
         let Some(listener) = listener else {
@@ -287,7 +299,7 @@ impl CompiledGateway {
         if listener.redirects_to_https && !is_https {
             return EdgeDecision::RedirectToHttps;
         }
-        let found = self.find_rule(listener, &host, request);
+        let found = self.find_rule(listener, &host, request, token);
         found.map_or(EdgeDecision::NotFound, |(rule, test)| EdgeDecision::Rule(rule, test))
     }
 
@@ -311,7 +323,7 @@ impl CompiledGateway {
         let listener = listener.filter(|listener| !listener.protocol.is_http())?;
         let headers = HeaderMap::new();
         let request = RequestAttributes::for_connection(&host, &headers);
-        Some(self.find_rule(listener, &host, &request)?.0)
+        Some(self.find_rule(listener, &host, &request, None)?.0)
     }
 
     fn find_rule(
@@ -319,12 +331,13 @@ impl CompiledGateway {
         listener: &EdgeListener,
         host: &str,
         request: &RequestAttributes<'_>,
+        token: Option<&JwtClaims>,
     ) -> Option<(&Arc<EdgeRule>, Option<&RouteMatch>)> {
         let hosts = self.tables.get(listener.table)?;
         // For requests, Istio uses only the most specific host. The Gateway API goes on to less specific ones.
         let is_exclusive = matches!(self.selector, GatewaySelector::Istio { .. }) && listener.protocol.is_http();
         let lists = matching_keys(host).filter_map(|key| hosts.get(key));
         let mut lists = lists.take(if is_exclusive { 1 } else { usize::MAX });
-        lists.find_map(|rules| rules.find(request))
+        lists.find_map(|rules| rules.find(request, token))
     }
 }

@@ -7,7 +7,7 @@ use super::rule::EdgeRule;
 use crate::{
     model::ObjectId,
     route::rendezvous::stable_hash,
-    rules::{PathPrefixFilter, RequestAttributes, RouteMatch},
+    rules::{PathPrefixFilter, RequestAttributes, RouteMatch, access::JwtClaims},
 };
 
 /// Limits the lookups for one request.
@@ -56,13 +56,17 @@ impl RuleIndex {
     }
 
     /// Returns the matching rule that takes precedence, and the match that selected it.
-    pub(super) fn find(&self, request: &RequestAttributes<'_>) -> Option<(&Arc<EdgeRule>, Option<&RouteMatch>)> {
+    pub(super) fn find(
+        &self,
+        request: &RequestAttributes<'_>,
+        token: Option<&JwtClaims>,
+    ) -> Option<(&Arc<EdgeRule>, Option<&RouteMatch>)> {
         let path = PathPrefixFilter::new(request.path);
         let candidates = list_segment_prefixes(request.path).filter_map(|prefix| {
             let key = stable_hash(prefix.as_bytes());
             let rest = &self.rules[self.rules.partition_point(|it| it.key < key)..];
             let mut rules = rest.iter().take_while(|it| it.key == key);
-            rules.find_map(|it| Some((it, it.rule.entry.select(path, request)?)))
+            rules.find_map(|it| Some((it, it.rule.entry.select(path, request, token)?)))
         });
         let (best, test) = candidates.min_by(|one, other| one.0.order().cmp(&other.0.order()))?;
         Some((&best.rule, test))

@@ -19,7 +19,10 @@ pub(crate) use self::ingress::IngressCompiler;
 use super::{ClientAttributes, Destination, ExternalTarget, RouteTarget, find_subset, matcher::choose_port};
 use crate::{
     model::{ObjectId, ServiceName},
-    rules::{PathPrefixFilter, RequestAttributes, RouteBackend, RouteDestination, RouteMatch, RouteRule, TrafficKind},
+    rules::{
+        PathPrefixFilter, RequestAttributes, RouteBackend, RouteDestination, RouteMatch, RouteRule, TrafficKind,
+        access::JwtClaims,
+    },
     view::{ServiceEntry, View},
 };
 
@@ -65,11 +68,13 @@ impl RouteEntry {
         }
     }
 
-    fn find_match(&self, request: &RequestAttributes<'_>) -> Option<Option<&RouteMatch>> {
+    fn find_match(&self, request: &RequestAttributes<'_>, token: Option<&JwtClaims>) -> Option<Option<&RouteMatch>> {
         if self.matches.is_empty() {
             return Some(None);
         }
-        self.matches().find(|test| test.matches(request)).map(Some)
+        self.matches()
+            .find(|test| test.matches_with_token(request, token))
+            .map(Some)
     }
 
     /// If the rule matches, returns the match that selected it. `path` is the filter of the request's path.
@@ -77,8 +82,9 @@ impl RouteEntry {
         &self,
         path: PathPrefixFilter,
         request: &RequestAttributes<'_>,
+        token: Option<&JwtClaims>,
     ) -> Option<Option<&RouteMatch>> {
-        self.stem.may_match(path).then(|| self.find_match(request))?
+        self.stem.may_match(path).then(|| self.find_match(request, token))?
     }
 
     /// Iterates over the route matches that apply to this client and port. Any one selects the rule; a rule without
@@ -223,7 +229,7 @@ impl RouteTable {
         };
         let path = PathPrefixFilter::new(request.path);
         let mut likely = entries.iter().filter(|entry| entry.stem.may_match(path));
-        let matched = likely.find_map(|entry| Some(RouteDecision::Rule(entry, entry.find_match(request)?)));
+        let matched = likely.find_map(|entry| Some(RouteDecision::Rule(entry, entry.find_match(request, None)?)));
         matched.unwrap_or(RouteDecision::Nobody)
     }
 

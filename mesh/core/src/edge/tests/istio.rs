@@ -56,7 +56,7 @@ fn virtual_services_of_one_host_are_joined_with_catch_all_rules_last() {
 }
 
 #[test]
-fn matches_can_name_gateway_port_and_scheme_but_not_claims() {
+fn matches_can_name_gateway_port_and_scheme() {
     let tls = json!({"mode": "SIMPLE", "credentialName": "cert"});
     let mut region = start_ingress(&json!([
         server(80, "HTTP", "*", &json!({"httpsRedirect": true})),
@@ -192,5 +192,40 @@ fn terminate_mode_asks_for_client_certificates_or_closes_the_listener() {
         assert_eq!(region.get(443, Some("www.a.com"), "admin.a.com/"), "421");
         let gateway = region.view.local_objects_of("Gateway").next().unwrap();
         assert!(crate::route::warn_about_new_effects(&region.view, gateway).is_some());
+    }
+}
+
+#[test]
+fn claims_of_the_verified_token_select_the_rule() {
+    let mut region = start_ingress(&json!([server(80, "HTTP", "*", &json!({}))]));
+    let test = |key: &str, path: &str| json!({key: {format!("@request.auth.claims{path}"): {"exact": "a"}}});
+    let rules = [
+        rule(&test("withoutHeaders", "[broken"), "pay"),
+        rule(&test("headers", ".plan.tier"), "pay"),
+        rule(&test("headers", "[a.com/teams]"), "web"),
+        rule(&test("withoutHeaders", ".sub"), "db.data"),
+    ];
+    region.apply("VirtualService", "shop/a", bind("*", &rules));
+    assert_eq!(region.get(80, None, "a.com/"), "db.data");
+    let headers = HeaderMap::new();
+    let request = RequestAttributes {
+        path: "/",
+        ..RequestAttributes::for_connection("a.com", &headers)
+    };
+    for (claims, expected) in [
+        (json!({"plan": {"tier": "a"}}), "pay.shop"),
+        (json!({"a.com/teams": ["b", "a"]}), "web.shop"),
+        (json!({"plan.tier": "a"}), "db.data"),
+        (json!({"sub": "a"}), "404"),
+    ] {
+        let token = crate::rules::access::JwtClaims::new(claims.as_object().unwrap().clone());
+        let found = match region
+            .compiled
+            .route_authenticated_request(80, None, false, &request, Some(&token))
+        {
+            Ok(EdgeDecision::Rule(rule, _)) => describe_backend(rule),
+            _ => "404".to_owned(),
+        };
+        assert_eq!(found, expected, "{claims}");
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     rules::{
-        FieldFinding, ParsedObject, RuleHost, Spec,
+        FieldFinding, ParsedObject, RouteRule, RuleHost, Spec,
         gateway::{ListenerSpec, TerminateMode},
     },
     view::View,
@@ -22,6 +22,7 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
     };
     let mentions = |text: &str| parsed.object.body.contains(text);
     let has_mode = |listener: &ListenerSpec| listener.terminate_mode != TerminateMode::Simple;
+    let tests_claims = |rule: &RouteRule| rule.matches.iter().any(|it| !it.claims.is_empty());
     let what = match &parsed.rule {
         Spec::Gateway(gateway) if gateway.listeners.iter().any(has_mode) => "a tls-terminate-mode",
         Spec::ListenerSet(set) if set.listeners.iter().any(has_mode) => "a tls-terminate-mode",
@@ -57,6 +58,7 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         {
             "the provider jaeger"
         }
+        Spec::Routes(routes) if routes.rules.iter().any(|rule| tests_claims(rule)) => "a match on a JWT claim",
         Spec::Routes(routes) => {
             let (hosts, rules) = (routes.parents.iter().map(|it| &it.host), || routes.rules.iter());
             let has_external = hosts

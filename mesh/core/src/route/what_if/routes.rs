@@ -188,7 +188,7 @@ fn list_destinations<'r>(
     };
     let (mut destinations, mut has_default) = (Vec::new(), false);
     for rule in rules {
-        let is_default = !has_default && rule.select(PathPrefixFilter::new(plain.path), &plain).is_some();
+        let is_default = !has_default && rule.select(PathPrefixFilter::new(plain.path), &plain, None).is_some();
         has_default |= is_default;
         let used = || compute_backend_shares(rule).filter_map(|(share, _, target)| Some((share, target?)));
         for (share, target) in used().filter(|(_, target)| target.service == *backend) {

@@ -157,7 +157,7 @@ impl JwtClaims {
     }
 
     /// Whether a nested claim is, or lists, a string that `matches` accepts.
-    pub(super) fn has_string(&self, keys: &[Box<str>], matches: impl Fn(&str) -> bool) -> bool {
+    pub(in crate::rules) fn has_string(&self, keys: &[Box<str>], matches: impl Fn(&str) -> bool) -> bool {
         match self.nested_claim(keys) {
             Some(Value::String(text)) if self.is_space_delimited(keys) => {
                 text.split(' ').filter(|word| !word.is_empty()).any(matches)
@@ -167,7 +167,7 @@ impl JwtClaims {
     }
 
     /// Whether a nested claim is, or lists, a boolean or number whose text `matches` accepts.
-    pub(super) fn has_boolean_or_number(&self, keys: &[Box<str>], matches: impl Fn(&str) -> bool) -> bool {
+    pub(in crate::rules) fn has_boolean_or_number(&self, keys: &[Box<str>], matches: impl Fn(&str) -> bool) -> bool {
         let mut items = claim_items(self.nested_claim(keys)).iter();
         items.any(|item| (item.is_boolean() || item.is_number()) && matches(&item.to_string()))
     }

@@ -5,7 +5,10 @@ use std::{borrow::Cow, sync::Arc};
 use http::{HeaderMap, HeaderName, header::HOST};
 
 use super::{escape::percent_decode, ip_net::IpRange, path_prefix::PathPrefixFilter, pattern::StringMatcher};
-use crate::model::{Labels, Namespace};
+use crate::{
+    model::{Labels, Namespace},
+    rules::access::JwtClaims,
+};
 
 /// The request attributes that route rules match on.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +60,26 @@ pub struct RouteMatch {
     /// Headers that must not match. A missing header counts as empty, except in a test for its presence.
     pub without: Vec<(HeaderName, StringMatcher)>,
     pub query: Vec<(Box<str>, StringMatcher)>,
+    #[doc(hidden)]
+    pub claims: Vec<ClaimMatch>,
+}
+
+/// A condition on a claim of the JWT that an ingress has verified. For a list, one item has to match.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ClaimMatch {
+    pub(crate) keys: Box<[Box<str>]>,
+    pub(crate) value: StringMatcher,
+    pub(crate) is_negated: bool,
+}
+
+impl ClaimMatch {
+    fn matches(&self, token: Option<&JwtClaims>) -> bool {
+        let test = |text: &str| self.value.matches(Some(text));
+        let is_found =
+            token.is_some_and(|it| it.has_string(&self.keys, test) || it.has_boolean_or_number(&self.keys, test));
+        is_found != self.is_negated
+    }
 }
 
 /// The clients and destinations that a route match is restricted to.
@@ -100,6 +123,10 @@ impl RouteMatch {
     /// Whether the request satisfies all conditions.
     #[must_use]
     pub fn matches(&self, request: &RequestAttributes<'_>) -> bool {
+        self.matches_with_token(request, None)
+    }
+
+    pub(crate) fn matches_with_token(&self, request: &RequestAttributes<'_>, token: Option<&JwtClaims>) -> bool {
         let path_matches = |path: &StringMatcher| match self.any_case {
             true => {
                 path.matches_ignore_case(request.path)
@@ -122,6 +149,7 @@ impl RouteMatch {
             && headers.all(|(name, test)| test.matches(header(name).as_deref()))
             && !without.any(|(name, test)| is_excluded(name, test))
             && query.all(|(name, test)| test.matches(parameter(name).as_deref()))
+            && self.claims.iter().all(|claim| claim.matches(token))
     }
 
     /// Returns the path matcher, unless it accepts more than one spelling of its text.

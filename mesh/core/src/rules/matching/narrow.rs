@@ -24,6 +24,7 @@ impl RouteMatch {
             headers: narrow_named(&self.headers, &inner.headers, "headers")?,
             without: narrow_named(&self.without, &inner.without, "withoutHeaders")?,
             query: narrow_named(&self.query, &inner.query, "queryParams")?,
+            claims: self.claims.iter().chain(&inner.claims).cloned().collect(),
         })
     }
 }

@@ -25,6 +25,10 @@ impl fmt::Display for RouteMatch {
         let negated = self.without.iter();
         tests.extend(negated.map(|(name, test)| format!("not header {name} {test}")));
         tests.extend(self.query.iter().map(|(name, test)| format!("parameter {name} {test}")));
+        for claim in &self.claims {
+            let not = if claim.is_negated { "not " } else { "" };
+            tests.push(format!("{not}claim {} {}", claim.keys.join("."), claim.value));
+        }
         if tests.is_empty() {
             return f.write_str("all requests");
         }

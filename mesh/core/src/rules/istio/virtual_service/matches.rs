@@ -5,7 +5,10 @@ use http::HeaderName;
 use super::gateways::{includes_mesh, read_gateway_name};
 use crate::{
     model::Namespace,
-    rules::{GatewayScope, MatchScope, RouteMatch, SpecField, StringMatcher, routing::fields::parse_header_name},
+    rules::{
+        ClaimMatch, FieldFinding, GatewayScope, MatchScope, RouteMatch, SpecField, StringMatcher,
+        routing::fields::parse_header_name,
+    },
 };
 
 /// Prefix of the pseudo-headers with which Istio gateways match JWT claims.
@@ -36,14 +39,8 @@ pub(super) fn read_route_match(field: &SpecField<'_>, own: &Namespace, is_for_me
     field.get("name").mark_all_read();
     let mut scope = read_match_scope(field, own);
     let is_for_mesh = is_for_mesh && scope.port != Some(NO_PORT);
-    let tests_claims = |key| {
-        field
-            .get(key)
-            .entries()
-            .iter()
-            .any(|(name, _)| name.starts_with(CLAIMS_HEADER_PREFIX))
-    };
-    if tests_claims("headers") || tests_claims("withoutHeaders") {
+    let claims = read_claim_matches(field, is_for_mesh);
+    if claims.is_none() {
         // Leaving out only that condition would widen the match.
         (scope.port, scope.gateways) = (Some(NO_PORT), None);
     }
@@ -67,10 +64,49 @@ pub(super) fn read_route_match(field: &SpecField<'_>, own: &Namespace, is_for_me
         method: pattern("method"),
         scheme,
         host: pattern("authority"),
-        headers: read_header_matches(&field.get("headers"), is_for_mesh),
-        without: read_header_matches(&field.get("withoutHeaders"), is_for_mesh),
+        headers: read_header_matches(&field.get("headers")),
+        without: read_header_matches(&field.get("withoutHeaders")),
         query: query.iter().filter_map(read_parameter).collect(),
+        claims: claims.unwrap_or_default(),
     }
+}
+
+/// Returns `None` if a condition on a claim cannot be used.
+fn read_claim_matches(field: &SpecField<'_>, is_for_mesh: bool) -> Option<Vec<ClaimMatch>> {
+    let mut claims = Vec::new();
+    for (key, is_negated) in [("headers", false), ("withoutHeaders", true)] {
+        for (name, value) in field.get(key).entries() {
+            let Some(path) = name.strip_prefix(CLAIMS_HEADER_PREFIX) else {
+                continue;
+            };
+            let claim = read_claim_match(path, &value, is_negated);
+            if is_for_mesh {
+                value.reject("is only supported by Istio gateways; match claims in an AuthorizationPolicy");
+            } else if claim.is_none() {
+                value.warn("is invalid, so this match never applies; write .a.b or [a][b], and exact, prefix or regex");
+            }
+            claims.push(claim);
+        }
+    }
+    claims.into_iter().collect()
+}
+
+/// `path` is `.a.b` or `[a][b]`. Records no errors, because stored objects may have any value here.
+fn read_claim_match(path: &str, field: &SpecField<'_>, is_negated: bool) -> Option<ClaimMatch> {
+    let (path, separator) = match path.strip_prefix('.') {
+        Some(path) => (path, "."),
+        None => (path.strip_prefix('[')?.strip_suffix(']')?, "]["),
+    };
+    let keys: Box<[Box<str>]> = path.split(separator).map(Box::from).collect();
+    let (raw, notes) = (field.raw().filter(|raw| raw.is_object())?, field.nested_collector());
+    let value = read_value_match(&notes.root(raw))?;
+    let has_errors = notes.finish(raw).iter().any(FieldFinding::is_error);
+    let is_valid = !has_errors && keys.iter().all(|key| !key.is_empty());
+    is_valid.then_some(ClaimMatch {
+        keys,
+        value,
+        is_negated,
+    })
 }
 
 /// Parses the matcher of a header or query parameter. As in Istio, `{}` and `regex: "*"` test only that it is present.
@@ -81,15 +117,9 @@ fn read_value_match(field: &SpecField<'_>) -> Option<StringMatcher> {
     }
 }
 
-fn read_header_matches(field: &SpecField<'_>, is_for_mesh: bool) -> Vec<(HeaderName, StringMatcher)> {
+fn read_header_matches(field: &SpecField<'_>) -> Vec<(HeaderName, StringMatcher)> {
     let read = |(name, value): (&str, SpecField<'_>)| {
         if name.starts_with(CLAIMS_HEADER_PREFIX) {
-            match is_for_mesh {
-                true => value.reject("is only supported by Istio gateways; match claims in an AuthorizationPolicy"),
-                false => {
-                    value.warn("is not supported, so this match never applies; match claims in an AuthorizationPolicy")
-                }
-            }
             return None;
         }
         value.reject_if_absent("is null; write {} to match any value");

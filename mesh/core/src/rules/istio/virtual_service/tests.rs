@@ -407,7 +407,7 @@ fn deprecated_or_ineffective_settings_warn() {
 #[test]
 fn gateway_only_rules_apply_to_no_service() {
     let object = build_virtual_service(&json!({"hosts": ["*"], "gateways": ["shop/public"], "http": [
-        {"match": [{"headers": {"@request.auth.claims.sub": {"exact": "a"}}}], "route": [{"destination": {"host": "pay"}}]}]}));
+        {"match": [{"headers": {"@request.auth.claims.sub": {"exact": 7}}}], "route": [{"destination": {"host": "pay"}}]}]}));
     let path = "spec.http[0].match[0].headers.@request.auth.claims.sub";
     assert_finding(&object, "warned", path, "never applies");
     assert_eq!(parse_routes(&object).parents, []);
