@@ -8,11 +8,15 @@ pub(crate) const GATEWAY_API: &str = "gateway.networking.k8s.io";
 /// Annotation in which kubectl stores a copy of the whole object.
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// A route's Service and ServiceImport parents, each with its index in `parentRefs`.
+/// A route's Service, ServiceImport and ServiceEntry parents, each with its index in `parentRefs`.
 pub(crate) fn list_service_parents(route: &Value) -> impl Iterator<Item = (usize, &Value)> {
     let refs = route["spec"]["parentRefs"].as_array().into_iter().flatten();
-    refs.enumerate()
-        .filter(|(_, parent)| is_service_reference(parent, GATEWAY_API))
+    refs.enumerate().filter(|(_, parent)| is_mesh_parent(parent))
+}
+
+pub(crate) fn is_mesh_parent(parent: &Value) -> bool {
+    is_service_reference(parent, GATEWAY_API)
+        || parent["group"] == "networking.istio.io" && parent["kind"] == "ServiceEntry"
 }
 
 /// Whether a reference is to a Service or ServiceImport. `group` is the default if it names none.

@@ -9,7 +9,9 @@ use super::super::{
     condition::{StatusCondition, patch_if_different},
     objects::{ObjectSyncOutcome, format_findings},
 };
-use crate::rule_object::{GATEWAY_API, is_relevant_finding, is_service_reference, list_service_parents};
+use crate::rule_object::{
+    GATEWAY_API, is_mesh_parent, is_relevant_finding, is_service_reference, list_service_parents,
+};
 
 /// The `controllerName` of our GatewayClass, and of our entries in a route's `status.parents`.
 pub(in crate::controller) const CONTROLLER: &str = "isthmus.dev/controller";
@@ -67,7 +69,7 @@ fn filter_parent_statuses(status: &Value, own: bool) -> impl Iterator<Item = &Va
 
 /// Whether an entry of `status.parents` is about a Gateway or ListenerSet, and so belongs to the gateway reconciler.
 pub(in crate::controller) fn is_gateway_parent_status(entry: &Value) -> bool {
-    entry["parentRef"].is_object() && !is_service_reference(&entry["parentRef"], GATEWAY_API)
+    entry["parentRef"].is_object() && !is_mesh_parent(&entry["parentRef"])
 }
 
 pub(in crate::controller) fn build_accepted_condition(

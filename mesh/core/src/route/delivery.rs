@@ -126,7 +126,7 @@ fn find_recipients(parsed: &ParsedObject) -> Vec<Recipients> {
         | Spec::BackendTls(_)
         | Spec::CaCertificates(_)
         | Spec::NamespaceLabels(_) => Vec::new(),
-        Spec::Routes(routes) if routes.is_indirect() => all,
+        Spec::Routes(routes) if routes.is_indirect() || !routes.entry_parents.is_empty() => all,
         Spec::Routes(routes) => {
             let callers: Option<_> = routes.parents.iter().map(|parent| callers_of(&parent.host)).collect();
             callers.unwrap_or(all)

@@ -6,6 +6,7 @@ mod auth_services;
 mod cache;
 mod destination_rules;
 pub(super) mod entries;
+mod entry_routes;
 mod gateway;
 pub(super) mod guardrails;
 mod host_routes;
@@ -146,7 +147,8 @@ impl EgressRoutes {
                 !names_clients,
             )
         });
-        for parsed in objects {
+        let attached = entry_routes::attach_to_entries(view);
+        for parsed in objects.into_iter().chain(&attached) {
             routes_for_client.add_rule(view, parsed);
         }
         let mut virtual_services = std::mem::take(&mut routes_for_client.virtual_services);

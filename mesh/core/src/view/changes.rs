@@ -78,7 +78,9 @@ impl View {
 
     /// Call it for the old and for the new version of an object.
     pub(super) fn record_object_change(&mut self, parsed: &ParsedObject) {
-        let is_for_ingress = |routes: &RouteSet| routes.is_only_for_gateways() && !routes.is_indirect();
+        let is_for_ingress = |routes: &RouteSet| {
+            routes.is_only_for_gateways() && !routes.is_indirect() && routes.entry_parents.is_empty()
+        };
         let is_ignored =
             matches!(parsed.rule, Spec::DrillEffect(_)) || parsed.rule.routes().is_some_and(is_for_ingress);
         // Proxies report unreadable objects when they compile their policies.

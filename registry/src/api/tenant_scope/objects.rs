@@ -183,6 +183,11 @@ impl TenantScope {
 
     /// Destinations count too: a route sends its clients' requests there under the clients' own identities.
     fn check_routes(&self, routes: &RouteSet, is_private: bool) -> ScopeCheck {
+        // The ServiceEntry decides who the clients are, and it can change after this check.
+        if !routes.entry_parents.is_empty() {
+            let fix = "write a VirtualService with spec.exportTo: [\".\"]";
+            return Err(format!("a ServiceEntry parent can affect other tenants, so {fix}"));
+        }
         for parent in &routes.parents {
             self.check_host(&parent.host, is_private)?;
         }

@@ -52,6 +52,41 @@ fn compile_egress(objects: Vec<CatalogResource>) -> EgressRoutes {
 }
 
 #[test]
+fn route_applies_to_the_clients_and_port_of_its_service_entry() {
+    let host = "api.example.com";
+    let parent = json!({"group": "networking.istio.io", "kind": "ServiceEntry", "name": "x", "port": 80});
+    let backends = json!([{"group": "networking.istio.io", "kind": "Hostname", "name": host, "port": 80}]);
+    let wide = json!({"backendRefs": backends, "timeouts": {"request": "1s"}});
+    let narrow = json!({"backendRefs": backends, "timeouts": {"request": "2s"}, "matches": [{"method": "GET"}]});
+    let spec = json!({"parentRefs": [parent], "rules": [wide, narrow]});
+    let headers = http::HeaderMap::new();
+    let request = RequestAttributes {
+        method: "GET",
+        path: "/",
+        ..RequestAttributes::for_connection(host, &headers)
+    };
+    for (namespace, clients, port, seconds) in [
+        ("shop", "*", 80, Some(2)),
+        ("shop", "*", 81, None),
+        ("shop", "bank", 80, None),
+        ("bank", "*", 80, None),
+    ] {
+        let entry = json!({"hosts": [host], "exportTo": [clients], "ports": [{"number": 80, "name": "http"}]});
+        let egress = compile_egress(vec![
+            build_istio_object("ServiceEntry", &entry),
+            build_object("HTTPRoute", "gateway.networking.k8s.io", namespace, &spec),
+        ]);
+        let route = egress.route(host, None, port, Timestamp(0)).unwrap();
+        let timeout = egress.match_rule(&route, &request).and_then(|rule| rule.timeout);
+        assert_eq!(
+            timeout,
+            seconds.map(Duration::from_secs),
+            "{namespace} {clients} {port}"
+        );
+    }
+}
+
+#[test]
 fn egress_is_allowed_by_policy_or_service_entry() {
     let deny = json!({"default": "deny", "allow": ["api.example.com:443"]});
     let entry = build_istio_object(

@@ -39,10 +39,11 @@ pub(super) fn read_route_set(
     let fields = refs.items_up_to(32);
     reject_duplicate_parents(&fields);
     let own = &metadata.namespace;
-    let (mut parents, mut gateways) = (Vec::new(), Vec::new());
+    let (mut parents, mut gateways, mut entries) = (Vec::new(), Vec::new(), Vec::new());
     for (index, field) in fields.iter().enumerate() {
         match find_gateway_kind(field) {
             Some(kind) => gateways.extend(read_gateway_parent(field, index, kind, own)),
+            None if is_service_entry(field) => entries.extend(read_entry_parent(field, own)),
             None => parents.extend(read_parent(field, own)),
         }
     }
@@ -70,7 +71,11 @@ pub(super) fn read_route_set(
         }
         Arc::new(read)
     });
-    let read = read.collect();
+    let read: Vec<_> = read.collect();
+    if !entries.is_empty() && read.iter().any(|rule| rule.external_auth.is_some()) {
+        rules.reject_unless_stored("has ExternalAuth, which only Gateways apply; remove the ServiceEntry parent");
+        entries.clear();
+    }
     if matches > MATCHES_MAX {
         rules.reject(format!("has {matches} matches; at most {MATCHES_MAX} are allowed"));
     }
@@ -80,6 +85,7 @@ pub(super) fn read_route_set(
         rules: read,
         style: RouteMergeMode::Merged,
         is_delegate: false,
+        entry_parents: entries.into(),
         gateways,
     }
 }
@@ -91,6 +97,24 @@ fn find_gateway_kind(parent: &SpecField<'_>) -> Option<GatewayParentKind> {
         (GROUP, "ListenerSet") => Some(GatewayParentKind::ListenerSet),
         _ => None,
     }
+}
+
+fn is_service_entry(parent: &SpecField<'_>) -> bool {
+    (parent.get("group").text(), parent.get("kind").text()) == (Some("networking.istio.io"), Some("ServiceEntry"))
+}
+
+/// Reads the raw value, because stored objects may have any other fields.
+fn read_entry_parent(field: &SpecField<'_>, own: &Namespace) -> Option<(Box<str>, Option<u16>)> {
+    field.get("name").reject_if_absent("is missing");
+    let raw = field.raw()?;
+    let is_local = raw["namespace"].is_null() || raw["namespace"] == own.as_str();
+    let name = raw["name"]
+        .as_str()
+        .filter(|_| is_local && raw["sectionName"].is_null());
+    if name.is_none() {
+        field.warn("has no effect; name a ServiceEntry of the route's namespace, without sectionName");
+    }
+    Some((name?.into(), field.get("port").port()))
 }
 
 fn read_gateway_parent(

@@ -70,6 +70,7 @@ pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &Ob
         rules,
         style: RouteMergeMode::Whole,
         is_delegate,
+        entry_parents: Box::default(),
         gateways: gateways::read_binding(&gateways, &hosts, own),
     }
 }

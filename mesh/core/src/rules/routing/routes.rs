@@ -11,6 +11,9 @@ use crate::{
     rules::{HeaderOrder, HeaderPolicy, RouteDestination, RouteMatch, RuleHost, SpecField, StringMatcher},
 };
 
+/// The name of a ServiceEntry, and one of its ports or `None` for all.
+type EntryParent = (Box<str>, Option<u16>);
+
 /// The route rules of one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteSet {
@@ -27,6 +30,9 @@ pub struct RouteSet {
     pub is_delegate: bool,
     /// The Gateways that the rules are attached to.
     pub gateways: Option<Box<GatewayBinding>>,
+    /// The ServiceEntries of the route's namespace that it is attached to.
+    #[doc(hidden)]
+    pub entry_parents: Box<[EntryParent]>,
 }
 
 impl RouteSet {

@@ -207,6 +207,7 @@ fn build_routes(progress: &RolloutProgress, headers: Vec<(http::HeaderName, supe
         rules: rules.into_iter().map(Arc::new).collect(),
         style: RouteMergeMode::Whole,
         is_delegate: false,
+        entry_parents: Box::default(),
         gateways: None,
     }
 }
