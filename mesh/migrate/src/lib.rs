@@ -12,6 +12,7 @@ mod index;
 mod ingress;
 mod input;
 mod istio;
+mod kubernetes_ingress;
 mod linkerd;
 mod matching;
 mod names;
@@ -59,6 +60,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     cilium::convert(&input, &mut output);
     reject_redefinitions(&input, &mut output);
     istio::report(&input, &mut output);
+    kubernetes_ingress::convert(&input, &mut output);
     annotations::report(&input);
     Migration {
         objects: output.finish(&sources),

@@ -1,5 +1,6 @@
 """Traffic from clients outside the mesh."""
 
+import json
 import ssl
 
 from differential.checks import eventually
@@ -122,7 +123,12 @@ def check_sni_passthrough(site: Site) -> None:
 def check_kubernetes_ingress(site: Site) -> None:
     path = {"path": "/orders", "pathType": "Prefix", "backend": {"service": {"name": "ledger", "port": {"number": 80}}}}
     rules = [{"host": SHOP, "http": {"paths": [path]}}]
-    site.put(build_object("networking.k8s.io/v1", "Ingress", "orders", ingressClassName="istio", rules=rules))
+    ingress = build_object("networking.k8s.io/v1", "Ingress", "orders", ingressClassName="istio", rules=rules)
+    report = site.cli("eu", "--output", "json", "migrate", "-f", "-", stdin=json.dumps(ingress))
+    gateway, route = json.loads(report)["objects"]
+    # The running ingress serves only the Gateway of this name.
+    gateway["metadata"]["name"] = route["spec"]["parentRefs"][0]["name"] = PUBLIC["name"]
+    site.put(gateway, route)
     expect_only_orders(80)
 
 

@@ -33,6 +33,7 @@ GROUPS: Groups[Site] = {
         "secure-gateways": ingress.check_secure_gateways,
         "terminate-mode": ingress.check_terminate_mode,
         "sni-passthrough": ingress.check_sni_passthrough,
+        "kubernetes-ingress": ingress.check_kubernetes_ingress,
         "gateway-api": ingress.check_gateway_api,
         "external-services": egress.check_external_services,
         "service-entry-parent": egress.check_service_entry_parent,
@@ -62,7 +63,6 @@ GROUPS: Groups[Site] = {
     # These assert Istio's result for features that Isthmus lacks, so they fail.
     "unsupported": {
         "minimum-tls-version": authentication.check_minimum_tls_version,
-        "kubernetes-ingress": ingress.check_kubernetes_ingress,
         "sidecar-tls-termination": ingress.check_sidecar_tls_termination,
         "credential-name": egress.check_credential_name,
         "egress-gateway-istio-mutual": egress_gateway.check_istio_mutual,

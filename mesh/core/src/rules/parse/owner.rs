@@ -32,6 +32,12 @@ impl ObjectOwner {
         if (group, kind) == ("", "Service") && personal_data::is_tagged_alias(object) {
             return skipped("the personal data tag has no effect on an ExternalName; annotate a VirtualService");
         }
+        if (group, kind) == ("networking.k8s.io", "Ingress") {
+            let annotated = object["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
+            if annotated.or(object["spec"]["ingressClassName"].as_str()) == Some("istio") {
+                return skipped("convert it to a Gateway and HTTPRoutes with `isthmus migrate -f`");
+            }
+        }
         let data = &object["data"];
         if (group, kind) == ("", "ConfigMap") && !has_descriptors(data) && !has_ca_certificates(data) {
             return skipped("it has no Envoy rate limit descriptors and no ca.crt; apply it with kubectl");
