@@ -72,6 +72,12 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
                 labels.any(is_place).then_some("a match on the client's place")?
             }
         }
+        Spec::Domains(domains) => {
+            let body: serde_json::Value = serde_json::from_str(&parsed.object.body).ok()?;
+            let files = body["data"].as_object()?.values().filter_map(serde_json::Value::as_str);
+            let read_before = files.filter(|file| file.lines().any(|line| line.starts_with("descriptors:")));
+            (domains.len() > read_before.count()).then_some("rate limits in JSON or flow YAML")?
+        }
         _ => return None,
     };
     let text = format!(

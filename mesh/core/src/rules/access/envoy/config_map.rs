@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     rules::{
-        SpecField,
+        FieldFinding, SpecField,
         access::{DescriptorLimit, limit},
     },
     yaml,
@@ -22,6 +22,17 @@ pub(in crate::rules) fn has_descriptors(data: &Value) -> bool {
 }
 
 fn is_rate_limit_file(file: &Value) -> bool {
+    let is_domain = |document: &yaml::YamlDocument| {
+        let value = document.value();
+        value["domain"].is_string() && value["descriptors"].is_array()
+    };
+    // Most ConfigMaps belong to other programs, and are not worth parsing.
+    let text = file.as_str().filter(|text| text.contains("descriptors"));
+    is_block_style(file)
+        || text.is_some_and(|text| yaml::read_documents(text).is_ok_and(|all| all.iter().any(is_domain)))
+}
+
+fn is_block_style(file: &Value) -> bool {
     let mut lines = file.as_str().unwrap_or_default().lines();
     lines.any(|line| line.starts_with("descriptors:"))
 }
@@ -34,7 +45,23 @@ pub(in crate::rules) fn parse_domains(data: &SpecField<'_>) -> Vec<RateLimitDoma
     for (_, other) in others {
         other.warn("has no effect: it has no rate limit descriptors");
     }
-    ours.iter().filter_map(|(_, file)| read_domain_file(file)).collect()
+    let usable = ours.iter().filter(|(_, file)| check_flow_style_file(file));
+    usable.filter_map(|(_, file)| read_domain_file(file)).collect()
+}
+
+/// Returns whether to read the file. Earlier releases stored JSON and flow YAML unchecked, so an error in such a file
+/// must not disable the other files of a stored object.
+fn check_flow_style_file(file: &SpecField<'_>) -> bool {
+    let Some(raw) = file.raw().filter(|raw| !is_block_style(raw)) else {
+        return true;
+    };
+    let notes = file.nested_collector();
+    read_domain_file(&notes.root(raw));
+    let Some(error) = notes.finish(raw).into_iter().find(FieldFinding::is_error) else {
+        return true;
+    };
+    file.reject_unless_stored(format!("{} {}", error.path, error.text).trim_start());
+    false
 }
 
 fn read_domain_file(file: &SpecField<'_>) -> Option<RateLimitDomain> {
@@ -124,4 +151,25 @@ fn read_domain_limit(item: &SpecField<'_>) -> Option<DomainLimit> {
         name: name.map(Into::into),
         replaces,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::rules::{Spec, parse_object};
+
+    #[test]
+    fn json_and_flow_yaml_files_have_rate_limits() {
+        for (file, expected) in [
+            (r#"{"domain": "a", "descriptors": [{"key": "k"}]}"#, true),
+            ("{domain: a, descriptors: [{key: k}]}", true),
+            (r#"{"descriptors": ["of another program"]}"#, false),
+        ] {
+            let metadata = json!({"name": "limits", "namespace": "shop"});
+            let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"a": file}});
+            let (_, spec) = parse_object(&object).0.unwrap();
+            assert_eq!(matches!(spec, Spec::Domains(all) if all.len() == 1), expected, "{file}");
+        }
+    }
 }
