@@ -141,6 +141,8 @@ pub(super) struct ListenerReport {
     pub(super) needs_certificate: bool,
     /// The Secrets that it may read.
     pub(super) secrets: Vec<NamespacedName>,
+    /// The Secrets that may have the CAs of its clients. They need not exist.
+    pub(super) ca_secrets: Vec<NamespacedName>,
     pub(super) conflict: Option<Problem>,
     pub(super) rejected: Option<Problem>,
     pub(super) unresolved: Option<Problem>,

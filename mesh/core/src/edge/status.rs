@@ -158,7 +158,12 @@ impl GatewayStatus {
         overlapping: &BTreeSet<usize>,
         facts: &dyn ClusterFacts,
     ) {
-        self.secrets.extend(reports.iter().flat_map(|it| &it.secrets).cloned());
+        self.secrets.extend(
+            reports
+                .iter()
+                .flat_map(|it| it.secrets.iter().chain(&it.ca_secrets))
+                .cloned(),
+        );
         let listeners = reports
             .iter()
             .map(|report| describe_listener(report, attached, overlapping, facts));

@@ -171,6 +171,12 @@ impl Frontend {
             (None, Some(problem)) => Some(Problem::new("NoValidCACertificate", &*problem.message)),
             _ => None,
         };
+        let validation = gateway.apply_terminate_mode(owner, listener, validation);
+        let authorities = validation.iter().flat_map(|it| &it.authorities);
+        let ca_secrets = Vec::from_iter(authorities.filter_map(|it| match it {
+            CaCertificates::Secret(secret) => Some(secret.clone()),
+            CaCertificates::Pem(_) | CaCertificates::File(_) => None,
+        }));
         let table = self.add_table();
         let is_open = rejected.is_none() && (!needs_certificate || !secrets.is_empty());
         // A closed listener keeps its host. Otherwise a wildcard listener would serve it without client certificates.
@@ -178,11 +184,7 @@ impl Frontend {
             && (is_open || listener.terminate_mode != TerminateMode::Simple)
         {
             let (secrets, validation, table) = match is_open {
-                true => (
-                    secrets.clone(),
-                    gateway.apply_terminate_mode(owner, listener, validation),
-                    table,
-                ),
+                true => (secrets.clone(), validation, table),
                 false => (Vec::new(), None, self.add_table()),
             };
             self.serve(EdgeListener {
@@ -204,6 +206,7 @@ impl Frontend {
             kinds,
             needs_certificate,
             secrets,
+            ca_secrets,
             conflict,
             rejected,
             unresolved: invalid_secret.or(invalid_ca).or(invalid_kind),
