@@ -62,7 +62,8 @@ def check_three_regions(site: Site) -> None:
         site.sync(0, "shop", second, *also)
         site.sync(0, "shop", second, "--exit-code", *also, command="diff")
         expect_release("two", *callers)
-        site.run(0, "rollback", "--applyset", "shop", *also)
+        revision = site.run(0, "rollback", "--applyset", "shop", *also).split("--revision ")[1].split()[0]
+        site.run(0, "rollback", "--applyset", "shop", "--revision", revision, *also)
         expect_release("one", *callers)
     assert "other" in site.list_names(region="us")
 
