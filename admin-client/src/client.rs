@@ -61,7 +61,9 @@ impl RegistryAdminClient {
         let listed = addresses.join(", ");
         let expect = ExpectedPeer::System(SystemRole::Registry, identity.trust_domain());
         let credentials = ClientCredentials::from(identity);
-        let dialing = grpc::connect_first_node(addresses, &credentials, &expect, ChannelTimeouts::default());
+        let mut timeouts = ChannelTimeouts::default();
+        timeouts.connect = timeouts.connect.max(timeout.div_f64(addresses.len() as f64 + 1.0));
+        let dialing = grpc::connect_first_node(addresses, &credentials, &expect, timeouts);
         let channel = tokio::time::timeout(timeout, dialing).await;
         let channel =
             channel.map_err(|_| build_unreachable_error(&listed, anyhow!("no response within {timeout:?}")))?;
