@@ -73,7 +73,7 @@ def check_flagger(site: Site) -> None:
         ports = [{"name": "http", "port": 80, "targetPort": Application(region).port}]
         apps = {"cart": "cart-primary", "cart-primary": "cart-primary", "cart-canary": "cart"}
         selectors = [
-            build_object(ISTHMUS, "ServiceSelector", name, selector={"app": app}, ports=ports)
+            build_object(ISTHMUS, "ServiceSelector", name, selector={"app": app}, accounts=["cart"], ports=ports)
             for name, app in apps.items()
         ]
         split = [build_destination("cart-primary") | {"weight": 100}, build_destination("cart-canary") | {"weight": 0}]

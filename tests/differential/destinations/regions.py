@@ -50,7 +50,7 @@ def check_different_rules(site: Site) -> None:
     site.apply("us", [short])
     site.put(long)
     eventually("a finding", lambda: "stock.shop" in "".join(list_findings(site, "rules-differ")))
-    assert "stock.shop" in site.query("eu", "status")["overridden"]
+    assert "runs the service: stock.shop" in site.try_cli("eu", "status").stdout
     site.put(short)
     eventually("findings for equal rules", lambda: list_findings(site, "rules-differ"), [])
     site.cli("us", "delete", "vs", "shop/stock")

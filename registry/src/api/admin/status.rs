@@ -178,7 +178,7 @@ fn build_status_warnings(facts: &StatusWarningInputs<'_>) -> Vec<String> {
     out.extend_from_slice(&facts.stalled);
     if !facts.overridden.is_empty() {
         out.push(format!(
-            "clients in this region use different rules from the region that defined the service: {}; isthmus get \
+            "clients in this region use different rules from another region that runs the service: {}; isthmus get \
              shows both",
             facts.overridden.join(", ")
         ));
