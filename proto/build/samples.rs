@@ -60,6 +60,9 @@ fn write_field(out: &mut Vec<u8>, field: &FieldDescriptorProto, messages: &Messa
             write_key(out, field, 5);
             out.extend_from_slice(&(field.number() as f32 + 0.5).to_le_bytes());
         }
+        Type::Double if repeated => {
+            write_length_delimited(out, field, &(f64::from(field.number()) + 0.5).to_le_bytes())
+        }
         Type::Double => {
             write_key(out, field, 1);
             out.extend_from_slice(&(f64::from(field.number()) + 0.5).to_le_bytes());

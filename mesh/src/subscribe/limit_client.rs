@@ -18,7 +18,6 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::usage::{REPORT_EVERY, REPORT_GAP};
 use crate::{
     identity::LocalIdentity,
     net::nodes::RegistryNodes,
@@ -30,6 +29,10 @@ use crate::{
     runtime::{ExponentialBackoff, clock},
 };
 
+/// Report interval while the proxy has traffic or a rate cap.
+pub(super) const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between reports.
+pub(super) const REPORT_GAP: Duration = Duration::from_millis(50);
 /// The longest that a request waits. Covers a new connection from the leader to a distant home region.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a batch, which bounds a proxy's rate of calls.

@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     diversions::DiversionExchange,
-    limit_client::{PendingAdmission, RateLimitClient},
+    limit_client::{PendingAdmission, REPORT_EVERY, REPORT_GAP, RateLimitClient},
     outcomes::OutcomeExchange,
 };
 use crate::{
@@ -33,14 +33,10 @@ use crate::{
     runtime::clock,
 };
 
-/// Report interval while the proxy has traffic or a rate cap.
-pub(super) const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Report early once this fraction of the tenant's per-second limit is used, so that the registry detects overuse
 /// quickly. The threshold is at least `REPORT_MIN` requests.
 const REPORT_FRACTION: f64 = 0.1;
 const REPORT_MIN: f64 = 5.0;
-/// Minimum interval between reports.
-pub(super) const REPORT_GAP: Duration = Duration::from_millis(50);
 
 /// The entry of `ejected` in a heartbeat response which says that the workload is in maintenance.
 pub const MAINTENANCE_NOTICE: &str = "self=maintenance";

@@ -11,7 +11,7 @@ pub(crate) mod tcp_proxy;
 use std::sync::Arc;
 
 use super::{
-    egress::{connect::EgressState, passthrough::ClientHttp2Connections},
+    egress::{connect::EgressState, http2_connections::ClientHttp2Connections},
     routing::state::OutboundWorker,
 };
 

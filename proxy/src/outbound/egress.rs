@@ -6,6 +6,7 @@ pub(crate) mod direct;
 pub(crate) mod external;
 pub(crate) mod failures;
 pub(crate) mod gateway;
+pub(crate) mod http2_connections;
 pub(crate) mod loop_detection;
 mod open_connections;
 pub(crate) mod passthrough;

@@ -42,7 +42,7 @@ const LAYERS: [(&str, &str); 10] = [
         "mesh/migrate/src",
         "names index options cloud_formation detect report source input pattern output \
          matching ingress consul app_mesh \
-         linkerd smi cilium istio annotations",
+         linkerd smi cilium kubernetes_ingress istio annotations",
     ),
     (
         "eastwest-gateway/src",

@@ -284,7 +284,7 @@ fn build_example_objects() -> BTreeMap<&'static str, Value> {
     [
         ("EgressPolicy", json!({"default": "deny", "allow": ["api.example.com:443"], "openUntil": "2026-01-31T18:00:00Z", "gateway": "out.shop"})),
         ("FailoverPolicy", json!({"service": "pay", "mode": "nearest", "order": ["us"], "allowedRegions": ["eu", "us"],
-            "deniedRegions": ["ap"], "localOnly": false, "maxRemotePercent": 50,
+            "deniedRegions": ["ap"], "localOnly": false, "maxRemotePercent": 50, "fallback": [{"service": "sorry", "subset": "v1", "port": 80}],
             "evidence": {"mode": "report", "errors": true, "latency": false, "capacity": true}, "weights": {"eu": 70, "us": 30}})),
         ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "homeRegion": "eu", "dryRun": true, "descriptors": [
             {"key": "caller", "value": "x", "rate_limit": rate, "descriptors": [{"key": "path", "rate_limit": rate}]}]})),

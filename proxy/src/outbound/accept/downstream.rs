@@ -12,7 +12,7 @@ use crate::{
     },
     outbound::{
         dispatch::Dispatcher,
-        egress::{connect::EgressState, direct::DirectDestination, passthrough::ClientHttp2Connections},
+        egress::{connect::EgressState, direct::DirectDestination, http2_connections::ClientHttp2Connections},
         routing::state::OutboundWorker,
     },
 };

@@ -22,7 +22,7 @@ use crate::{
     },
     outbound::{
         dispatch::tcp_proxy,
-        egress::{connection::DirectConnection, passthrough::ClientHttp2Connections},
+        egress::{connection::DirectConnection, http2_connections::ClientHttp2Connections},
     },
 };
 

@@ -127,7 +127,7 @@ fn match_and_admit_request<'a>(
         RouteDecision::Nobody => return Err(OutboundError::no_matching_rule(route, authority.host())),
     };
     sanitize::prepare_request(call, authority, &route.target)?;
-    sanitize::ensure_request_id(&mut call.head.headers);
+    sanitize::ensure_request_id(&mut call.head.headers, fastrand::u128(..));
     context.trace = shared.telemetry.start_trace(&call.head.headers, ReporterSide::Client);
     shared.charge_tenant()?;
     slot.record_request();

@@ -49,7 +49,7 @@ pub(crate) async fn forward_to_host(
     let enters_mesh = entry.targets.iter().any(Option::is_some);
     if enters_mesh {
         dispatcher.local.shared.charge_tenant()?;
-        sanitize::ensure_request_id(&mut call.head.headers);
+        sanitize::ensure_request_id(&mut call.head.headers, fastrand::u128(..));
     }
     // The host itself gets the path as the client wrote it, and perhaps signed it.
     if enters_mesh || entry.rule.rewrite.is_some() || !entry.leads_to_requested_host() {

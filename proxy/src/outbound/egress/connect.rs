@@ -20,9 +20,9 @@ use super::{
     connection::{DirectConnection, format_authority, new_direct_stream},
     failures::ConnectFailures,
     gateway::client::connect_through_gateway,
+    http2_connections::ClientHttp2Connections,
     loop_detection::PassthroughConnections,
     open_connections::OpenExternalConnections,
-    passthrough::ClientHttp2Connections,
     pod_address::PodAddressDialer,
     pods::PodDirectory,
 };

@@ -22,13 +22,13 @@ use mesh::{
     rules::{OutlierDetectionSettings, RouteRule},
     runtime::ExitPolicy,
 };
-use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
 use super::{
     connect::{self, EgressState, TriedEndpoint},
     connection::DirectConnection,
-    pods::{self, PodPort, PodPortKey},
+    http2_connections::ClientHttp2Connections,
+    pods::{self, PodPort},
 };
 use crate::{
     http::{
@@ -146,40 +146,6 @@ impl PassthroughPeer<'_> {
             },
             Self::Pod(pod) => OutboundError::timed_out(&pod.authority(), waited),
         }
-    }
-}
-
-/// The HTTP/2 connections of one client, with the route or pod that they were opened for. Each is labeled with its endpoint.
-#[derive(Default)]
-pub(crate) struct ClientHttp2Connections(Mutex<Option<Box<Http2PoolWithRoute>>>);
-
-struct Http2PoolWithRoute {
-    route: Option<ExternalRoute>,
-    pod: Option<PodPortKey>,
-    pool: Arc<http2::Http2ConnectionPool<usize>>,
-}
-
-impl ClientHttp2Connections {
-    /// Returns the pool for the peer's route, without connections to `tried` endpoints if there are others.
-    fn get_pool(&self, peer: &PassthroughPeer<'_>, tried: &[TriedEndpoint]) -> Arc<http2::Http2ConnectionPool<usize>> {
-        let pod = if let PassthroughPeer::Pod(pod) = peer {
-            Some(pod.key())
-        } else {
-            None
-        };
-        let pool = {
-            let mut slot = self.0.lock();
-            slot.take_if(|cached| cached.route.as_ref() != peer.route() || cached.pod != pod);
-            let cached = slot.get_or_insert_with(|| {
-                let (route, pool) = (peer.route().cloned(), Arc::default());
-                Box::new(Http2PoolWithRoute { route, pod, pool })
-            });
-            Arc::clone(&cached.pool)
-        };
-        if !tried.is_empty() && peer.route().is_some_and(|route| route.endpoints.len() > 1) {
-            pool.avoid_endpoints(|endpoint| tried.contains(&Some(*endpoint)));
-        }
-        pool
     }
 }
 
@@ -314,7 +280,11 @@ impl<B: ReadBody> DirectRequest<'_, B> {
             let send = async {
                 let connect = || peer.connect_http2(egress, tried);
                 let on_queued = || http2::register_queued_counter(&egress.shared.metrics.metrics).increment(1);
-                let pool = http2.get_pool(peer, tried);
+                let pod = match peer {
+                    PassthroughPeer::Pod(pod) => Some(pod.key()),
+                    PassthroughPeer::External { .. } => None,
+                };
+                let pool = http2.get_pool(peer.route(), pod, tried);
                 if let Some((route, _)) = peer.outlier_detection() {
                     let ejected = egress.failures.list_ejected(&route.endpoints);
                     pool.avoid_endpoints(|endpoint| ejected.contains(endpoint));

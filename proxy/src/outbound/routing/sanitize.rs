@@ -41,9 +41,9 @@ pub(crate) fn prepare_request(
 }
 
 /// An ID that the application set is kept.
-pub(crate) fn ensure_request_id(fields: &mut HeaderMap) {
+pub(crate) fn ensure_request_id(fields: &mut HeaderMap, random: u128) {
     if headers::find_header(fields, &REQUEST_ID).is_none() {
-        fields.insert(REQUEST_ID, headers::format_request_id(fastrand::u128(..)));
+        fields.insert(REQUEST_ID, headers::format_request_id(random));
     }
 }
 

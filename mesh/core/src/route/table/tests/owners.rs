@@ -124,13 +124,15 @@ fn rules_for_external_host_do_not_create_a_namespace() {
 }
 
 #[test]
-fn only_rules_that_replace_those_of_an_imported_service_are_an_override() {
+fn rules_that_differ_from_a_peers_are_an_override() {
     let routes = |host: &str, timeout: &str| json!({"hosts": [host], "http": [{"timeout": timeout, "route": build_destination(host)}]});
     for (host, theirs, expected) in [
         ("abroad", Some("2s"), true),
         ("abroad", Some("1s"), false),
         ("abroad", None, false),
-        ("pay", Some("2s"), false),
+        ("pay", Some("2s"), true),
+        ("pay", Some("1s"), false),
+        ("pay", None, false),
     ] {
         let mut world = RoutingFixture::default().with_object("VirtualService", host, routes(host, "1s"));
         if let Some(timeout) = theirs {
