@@ -1,7 +1,9 @@
 """Rules from and to hosts that are no services."""
 
+import json
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from differential.checks import eventually, expect
 from differential.istio_tasks.applications import Application
@@ -155,6 +157,11 @@ def check_routed_names(site: Site) -> None:
         expect_outcomes("an HTTPRoute", (Request("http://alias.shop.svc.cluster.local", dial=dial), "ledger"))
     expect_outcomes("TCP", (Request("http://db.corp.example:5432"), "ledger"))
 
+    renamed = build_virtual_service("facade", http=rules)
+    renamed["spec"]["hosts"] = ["other"]
+    check = partial(site.try_cli, "eu", "apply", "-f", "-", "--check", "--dry-run", input=json.dumps(renamed))
+    eventually("a refusal", lambda: "facade.shop has no workloads" in check().stderr)
+
 
 def check_foreign_route(site: Site) -> None:
     """The timeout shows that the client has the object."""
@@ -204,5 +211,6 @@ def check_two_labels(site: Site) -> None:
 
 
 def check_undefined_subset(site: Site) -> None:
-    site.put(PARTNER_ENTRY, build_virtual_service("catalog", http=[route_to(PARTNER, 80, subset="tls")]))
+    routes = build_virtual_service("catalog", http=[route_to(PARTNER, 80, subset="tls")])
+    assert "its subset has no usable endpoint" in site.put(PARTNER_ENTRY, routes)
     expect_outcomes("no plain text", (Request(CATALOG), 502))

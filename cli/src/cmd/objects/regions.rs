@@ -22,8 +22,8 @@ pub(super) struct RegionRun {
     pub(super) reply: CliResult<ApplyChangeReply>,
     pub(super) is_dry_run: bool,
     client: Option<RegistryAdminClient>,
-    /// Keeps the tunnel to a cluster open.
-    _context: CommandContext,
+    /// Also keeps the tunnel to a cluster open.
+    pub(super) context: CommandContext,
 }
 
 impl RegionRun {
@@ -38,7 +38,7 @@ impl RegionRun {
             reply,
             is_dry_run: true,
             client,
-            _context: context,
+            context,
         }
     }
 

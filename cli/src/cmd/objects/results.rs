@@ -87,6 +87,9 @@ pub(super) fn print_results(
             Ok(reply) => result.add_outcomes(reply, sources, run.is_dry_run),
             Err(error) => Err(error),
         };
+        if !is_single {
+            result.text = run.context.printer.hints.add_to_hints(&result.text);
+        }
         result.region = run.name.trim_start_matches("region ").to_owned();
         result.error = accepted.as_ref().err().map(ToString::to_string);
         let prefix = if is_single {

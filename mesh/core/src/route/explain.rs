@@ -252,7 +252,7 @@ impl RuleExplanation {
             };
             let (other, name) = (fallback.as_query(query, &entry), fallback.describe());
             if build_plan(&other, &evidence(fallback)).is_down() {
-                notes += &format!("; its fallback {name} is down");
+                notes += &format!("; its fallback {name} has no usable endpoint");
             } else if is_down {
                 let level = self.level.max(PlanAvailability::LastResort);
                 let verdict = self.add_destination(&other, fallback, &name, share, &evidence(fallback));

@@ -2,9 +2,9 @@
 
 use super::ObjectReviewer;
 use crate::{
-    model::{ObjectId, ServiceName},
+    model::{ObjectId, ServiceName, Timestamp},
     route::{
-        ClientAttributes, ExternalResolver, FailoverPolicies,
+        ClientAttributes, EgressRoutes, ExternalResolver, FailoverPolicies,
         export::{field_names, redact_routes},
         find_required_exports, find_subset,
     },
@@ -208,5 +208,17 @@ pub fn explain_unreachable_host(
             .unwrap_or_default(),
         ..ExternalResolver::new(view, id, &client, called.or(parent.map(|_| 80)))
     };
-    resolver.resolve(to).err()
+    let target = match resolver.resolve(to) {
+        Ok(target) => target,
+        Err(problem) => return Some(problem),
+    };
+    to.subset.as_ref()?;
+    let rules = EgressRoutes::compile(view, &client);
+    let route = rules
+        .route_to(&target.host, None, target.port, Some(&target), Timestamp::default())
+        .ok()?;
+    route
+        .endpoints
+        .is_empty()
+        .then_some("its subset has no usable endpoint; define it in a DestinationRule")
 }

@@ -40,7 +40,9 @@ impl ObjectReviewer<'_> {
         let names: BTreeSet<_> = settings.flat_map(|settings| settings.named_regions()).collect();
         let unknown = names.into_iter().filter_map(|name| self.describe_unknown_region(name));
         let regions = unknown.map(|text| FieldFinding::warning("spec", format!("localityLbSetting: {text}")));
-        let host = self.check_host_registered(&rule.host, "spec.host");
+        let host = self
+            .check_host_registered(&rule.host, "spec.host")
+            .filter(|_| !rule.has_tls());
         host.into_iter().chain(regions).collect()
     }
 

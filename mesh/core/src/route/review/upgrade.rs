@@ -81,7 +81,8 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         _ => return None,
     };
     let text = format!(
-        "has {what}, which releases below feature level 13 ignore; if you upgrade from one, check that you want it"
+        "{} has {what}, which releases below feature level 13 ignore; if you upgrade from one, check that you want it",
+        parsed.object.id
     );
     Some(FieldFinding::warning("spec", text))
 }

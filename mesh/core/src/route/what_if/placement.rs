@@ -189,7 +189,7 @@ impl<'a> ScenarioPlanner<'a> {
                 && during.is_down()
                 && let Some(fallback) = self.find_fallback(&query, target)
             {
-                problem.text += &format!("; its fallback {} would serve", fallback.describe());
+                problem.text += &format!("; its fallback {} would get the requests", fallback.describe());
             }
             if subset.is_some() && served >= TOLERANCE {
                 placement.subset_capacity = self.sum_declared_capacity(&during).map(|it| (to.target.describe(), it));

@@ -6,7 +6,7 @@ use mesh::{
     model::{Labels, ServiceName, View},
     route::{ClientAttributes, explain_unreachable_host, find_subset},
     rules::{
-        ParsedObject, RouteBackend, Spec, TrafficKind,
+        ParsedObject, RouteBackend, RuleHost, Spec, TrafficKind,
         access::{PolicyAction, PolicyWorkload, find_workload_objects, group_by_workload},
     },
 };
@@ -43,9 +43,28 @@ impl ChangePreview {
         texts
     }
 
+    /// Finds a name without workloads that only this earlier object led to running services.
+    fn find_lost_name(&self, earlier: &ParsedObject) -> Option<BrokenRoute> {
+        let is_served = |host: &RuleHost| {
+            host.service().is_some_and(|it| self.after.service(it).is_some())
+                || self.after.objects().any(|it| match &it.rule {
+                    Spec::Routes(routes) => routes.parents.iter().any(|parent| parent.host == *host),
+                    Spec::Outside(entry) => entry.hosts.iter().any(|name| **name == *host.to_string()),
+                    _ => false,
+                })
+        };
+        let mut hosts = earlier.rule.routes()?.parents.iter().map(|it| &it.host);
+        let host = hosts.find(|it| !matches!(it, RuleHost::Wildcard(_)) && !is_served(it))?;
+        Some(BrokenRoute {
+            text: format!("{host} has no workloads, and loses its routes in {}", earlier.object.id),
+            counted_as: Some(list_destinations(earlier).into_iter().collect()),
+        })
+    }
+
     /// Checks all routes, because removing a DestinationRule breaks routes that did not change.
     pub(super) fn list_broken_routes(&self) -> Vec<BrokenRoute> {
-        let mut broken = Vec::new();
+        let replaced = self.changed.iter().filter_map(|id| self.before.object(id));
+        let mut broken = Vec::from_iter(replaced.filter_map(|it| self.find_lost_name(it)));
         for parsed in self.after.objects() {
             let id = &parsed.object.id;
             for (traffic, problem) in list_backend_problems(&self.after, parsed) {
