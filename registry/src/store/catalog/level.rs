@@ -62,6 +62,8 @@ const HISTORY_LEVEL: u32 = 13;
 pub(super) const PUBLIC_DNS_LEVEL: u32 = 13;
 /// Leases that are held because their node gets no heartbeats.
 pub(crate) const HELD_LEASE_LEVEL: u32 = 13;
+/// A service with a fallback outlasts its endpoints.
+pub(super) const FALLBACK_LEVEL: u32 = 13;
 /// Apply sets, whose inventories an older node would send to proxies.
 pub(crate) const APPLY_SETS_LEVEL: u32 = 13;
 

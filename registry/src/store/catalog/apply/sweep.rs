@@ -3,8 +3,11 @@
 
 use std::time::Duration;
 
+use mesh::model::ServiceName;
+use serde_json::Value;
+
 use super::{BatchTransaction, CommandResult, collect_matching_keys};
-use crate::store::catalog::CommandReply;
+use crate::store::catalog::{CommandReply, level::FALLBACK_LEVEL};
 
 /// How long a definition outlives its last endpoint: longer than a redeployment, so that names keep resolving through one.
 const UNSERVED_RETENTION: Duration = Duration::from_secs(600);
@@ -13,6 +16,20 @@ const UNSERVED_RETENTION: Duration = Duration::from_secs(600);
 const MAINTENANCE_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl BatchTransaction<'_> {
+    /// Reads plain JSON, because the parsers of two releases could disagree.
+    fn has_fallback(&self, service: &ServiceName) -> bool {
+        let policies = self.state.objects_of_kind("FailoverPolicy");
+        let mut own =
+            policies.filter(|it| it.id.namespace() == service.namespace() && self.state.is_own_region(it.id.region()));
+        self.state.level() >= FALLBACK_LEVEL
+            && own.any(|policy| {
+                let body: Value = serde_json::from_str(&policy.body).unwrap_or_default();
+                let name = body["spec"]["service"].as_str().and_then(|host| host.split('.').next());
+                body["spec"]["fallback"][0].is_object()
+                    && name.is_some_and(|it| it.eq_ignore_ascii_case(service.name()))
+            })
+    }
+
     pub(super) fn sweep_expired(&mut self) -> CommandResult {
         let own = self.own_region()?;
         let at = self.at;
@@ -30,7 +47,9 @@ impl BatchTransaction<'_> {
             empty_since.is_some_and(|since| at.since(since) >= UNSERVED_RETENTION)
         });
         for name in unserved {
-            self.remove_definition(&name, &own);
+            if !self.has_fallback(&name) {
+                self.remove_definition(&name, &own);
+            }
         }
         for id in collect_matching_keys(&self.state.maintenance, |since| {
             at.since(*since) >= MAINTENANCE_RETENTION

@@ -5,7 +5,7 @@ use mesh::model::{EndpointState, ExportAudience, Protocol, ResourceKey};
 use super::super::testing::{
     TestCatalog, build_gateway_lease, build_port, build_workload_lease, expire_lease_command, export_command, parse_id,
 };
-use crate::store::catalog::{CatalogCommand, CommandReply, LeaseHolderId};
+use crate::store::catalog::{CatalogCommand, CommandReply, LeaseHolderId, ObjectChange};
 
 #[test]
 fn attaching_defines_the_service_and_registers_the_endpoint() {
@@ -231,6 +231,32 @@ fn changes_record_which_peers_could_see_the_resource() {
         [(&keys[1], &ExportAudience::Everybody)],
         "the definition itself stays"
     );
+}
+
+#[test]
+fn definition_with_a_fallback_is_kept() {
+    let mut world = TestCatalog::new("eu");
+    let (epoch, _) = world.attach(build_workload_lease("w1", &["pay.shop"]));
+    let lessee = LeaseHolderId::Workload(parse_id("w1"));
+    world.apply_command(CatalogCommand::Detach { lessee, epoch });
+    world.at += 3_600_000;
+    for (body, count) in [
+        (
+            Some(r#"{"spec": {"service": "pay.shop", "fallback": [{"service": "sorry"}]}}"#),
+            1,
+        ),
+        (None, 0),
+    ] {
+        world.apply_command(CatalogCommand::ChangeObject(Box::new(ObjectChange {
+            id: mesh::model::ObjectId::new("FailoverPolicy", parse_id("shop"), "pay", parse_id("eu")).unwrap(),
+            body: body.map(Into::into),
+            about: Vec::new(),
+            by: "ada".into(),
+            expected: None,
+        })));
+        world.apply_command(CatalogCommand::Sweep);
+        assert_eq!(world.state.service_count(), count);
+    }
 }
 
 #[test]
