@@ -277,10 +277,10 @@ impl EdgeHandler {
             .and_then(|port| port.listener_for(Some(authority.host())));
         listener.is_some_and(|listener| listener.translates_grpc_web)
             || rule.route().kind() == "GRPCRoute"
-            || rule
-                .entry
-                .destinations()
-                .all(|to| matches!(to, Destination::Service(it) if it.protocol == Protocol::Grpc))
+            || rule.entry.destinations().all(|to| match to {
+                Destination::Service(it) => it.protocol == Protocol::Grpc,
+                Destination::External(it) => it.is_http2,
+            })
     }
 
     /// Completes when a policy denies the request, or it has not been routed to its backend for the grace period.

@@ -76,6 +76,8 @@ def check_route_out(site: Site) -> None:
     expect_outcomes(
         "with one", (request, "partner"), (Request(f"{CATALOG}:7000"), "partner"), (Request(CATALOG), "old")
     )
+    grpc_web = Request(request.url, {"content-type": "application/grpc-web"}, "POST")
+    expect("gRPC-Web over HTTP/1", grpc_web.fetch_outcome(), "partner")
     expect("the host", request.fetch_forwarded_header("host"), PARTNER)
     expect("the response", request.send()[0].getheader("x-via"), "rule")
     assert b"x-isthmus" not in request.send()[1]

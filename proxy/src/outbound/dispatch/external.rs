@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use http::Version;
+use http::{Version, header::CONTENT_TYPE};
 use mesh::{
     route::{ExternalRoute, ExternalTarget, RouteEntry},
     rules::TrafficKind,
@@ -15,7 +15,7 @@ use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
-        headers::{HOPS, PERSONAL_DATA},
+        headers::{HOPS, PERSONAL_DATA, get_header_str},
     },
     outbound::{
         egress::{
@@ -63,9 +63,11 @@ impl Dispatcher<'_> {
         let authority = call.head.uri.authority().cloned();
         let authority = authority.ok_or_else(|| OutboundError::bad_request("no host"))?;
         let dialed = self.dialed.filter(|_| to.requested_port.is_some());
+        let is_grpc_web =
+            get_header_str(&call.head.headers, CONTENT_TYPE).is_some_and(|it| it.starts_with("application/grpc-web"));
         call.head.version = match dialed.and(version) {
             Some(version) => version,
-            None if to.is_http2 || call.is_grpc => Version::HTTP_2,
+            None if call.upgrade.is_none() && (to.is_http2 || call.is_grpc && !is_grpc_web) => Version::HTTP_2,
             None => Version::HTTP_11,
         };
         call.head.headers.remove(HOPS);

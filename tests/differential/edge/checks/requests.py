@@ -235,10 +235,8 @@ def check_istio_gateway(site: Site) -> None:
 
 def check_external_destination(site: Site) -> None:
     host, port = f"api.{PARTNER}", allocate_port()
-    spec = {"hosts": [host], "resolution": "DNS", "ports": [{"number": 80, "name": "http", "protocol": "HTTP"}]}
-    entry = build_object("networking.istio.io/v1", "ServiceEntry", "external", spec)
     site.ensure_istio_ingress()
     for destination, status in {"pay": 200, host: 503}.items():
-        output = site.lab.apply("eu", [entry, *build_istio_objects("external", port, destination)])
-        expect(f"a warning in {output!r}", f"responds with 503 for {destination}" in output, status == 503)
+        output = site.lab.apply("eu", build_istio_objects("external", port, destination))
+        expect(f"a warning in {output!r}", "no ServiceEntry" in output, status == 503)
         site.wait_for_status(status, f"http://{SHOP}:{port}/")

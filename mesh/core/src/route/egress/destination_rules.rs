@@ -74,7 +74,24 @@ impl EgressRoutes {
         rules.find_map(|rule| {
             let mut candidates = candidates.clone();
             let found = candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)));
-            found.map(|found| (found, rule.object.id.namespace()))
+            // The parser takes `example.com` for a service, which needs no settings for this mode.
+            let is_mesh_only = |it: &DestinationRuleSpec| {
+                it.host.service().is_some() && it.policies.is_istio_mutual(port) == Some(true)
+            };
+            let is_refused =
+                rule.rule.destination_rule().is_some_and(is_mesh_only) && self.entries.find(host, port).is_some();
+            let refusal = || {
+                (
+                    port,
+                    ClientTlsSettings {
+                        unsupported: Some("mode: ISTIO_MUTUAL"),
+                        ..ClientTlsSettings::default()
+                    },
+                )
+            };
+            found
+                .or_else(|| is_refused.then(refusal))
+                .map(|found| (found, rule.object.id.namespace()))
         })
     }
 

@@ -39,7 +39,7 @@ impl ObjectReviewer<'_> {
                     .describe_missing_service(id, &backend.to, &effect)
                     .or_else(|| {
                         self.describe_empty_subset(id, &backend.to, &effect)
-                            .filter(|_| backend.weight > 0)
+                            .filter(|_| backend.weight > 0 && !self.has_fallback(&backend.to))
                     })
                     .or_else(|| self.describe_missing_host(id, routes, &backend.to, &effect));
                 findings.extend(text.map(|text| FieldFinding::warning(&format!("{path}.{backends}[{at}]{key}"), text)));
@@ -85,6 +85,12 @@ impl ObjectReviewer<'_> {
                 false => format!("there is no DestinationRule for {service} to define {name}; {effect}"),
             },
         )
+    }
+
+    fn has_fallback(&self, to: &RouteDestination) -> bool {
+        to.host
+            .service()
+            .is_some_and(|it| !FailoverPolicies::for_service(self.view, it).fallback().is_empty())
     }
 
     /// Says nothing about a service that has no endpoints at all.

@@ -27,6 +27,11 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         Spec::Gateway(gateway) if gateway.listeners.iter().any(has_mode) => "a tls-terminate-mode",
         Spec::ListenerSet(set) if set.listeners.iter().any(has_mode) => "a tls-terminate-mode",
         Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => "a wildcard for services",
+        Spec::Destinations(rule)
+            if rule.host.service().is_some() && is_external(&rule.host) && mentions("ISTIO_MUTUAL") =>
+        {
+            "ISTIO_MUTUAL for an external host"
+        }
         Spec::Destinations(rule) if rule.subsets.iter().flat_map(|it| it.labels.iter()).any(is_place) => {
             "a subset by place"
         }

@@ -238,6 +238,8 @@ async fn light_clients_do_not_evict_a_heavy_one() {
     for report in &mut reports[..2] {
         (report.limited, report.used) = (key(0), 500);
     }
-    let grants = service.coordinator.charge(&service.world.state, reports);
+    drop(service.coordinator.charge(&service.world.state, reports));
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let grants = service.coordinator.charge(&service.world.state, Vec::new());
     assert!(grants.iter().any(|it| it.limited == key(0) && it.cap.is_some()));
 }
