@@ -14,6 +14,8 @@ mod rejection;
 mod request_limits;
 
 pub use concurrency::ConcurrencyLimiter;
+#[doc(hidden)]
+pub use eviction::build_creator;
 pub use gcra::GcraLimiter;
 pub use limiter::{CappedRateLimiter, relaxed_cap};
 #[doc(hidden)]

@@ -137,6 +137,11 @@ impl RateLimitClient {
         }))
     }
 
+    pub(super) fn overflow_count(&self) -> u64 {
+        let small = self.small.lock().overflow_count();
+        small + self.large.overflow_count()
+    }
+
     pub(super) fn admit_across_regions(
         &self,
         owner: (&str, &str),
@@ -304,6 +309,7 @@ mod tests {
                     requests: 10,
                     seconds: 3_600,
                     burst: 10,
+                    creator: 0,
                 },
             )
         };

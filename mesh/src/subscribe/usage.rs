@@ -149,7 +149,7 @@ impl UsageReporter {
         limit: DescriptorLimit,
     ) -> Result<Option<PendingAdmission>, Duration> {
         let spans_regions = spec.home_region.is_some();
-        if let Some(check) = quota::exact::build_check(name, limit) {
+        if let Some(check) = quota::exact::build_check(owner.1, name, limit) {
             let object = if spans_regions { owner.0 } else { "" };
             if let Some(pending) = self.limit_client.check(object, check)? {
                 return Ok(Some(pending));
@@ -208,7 +208,7 @@ impl UsageReporter {
     /// How often rate limit counters in use were evicted because the table was full.
     #[must_use]
     pub fn limit_overflow_count(&self) -> u64 {
-        self.limits.overflow_count()
+        self.limits.overflow_count() + self.limit_client.overflow_count()
     }
 
     /// Sets the ejected endpoints and gateways to report in the next heartbeat, in the form of [`crate::route::report`].
@@ -427,5 +427,24 @@ mod tests {
                 Ok(())
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overflows_of_small_and_multi_region_limits_are_counted() {
+        let reporter = UsageReporter::default();
+        let (client, limit) = (
+            &reporter.limit_client,
+            DescriptorLimit::Shared(RequestRate {
+                requests: 1,
+                seconds: 60,
+            }),
+        );
+        for name in (0..=50_000_u32).map(|at| at.to_string()) {
+            client
+                .check("", quota::exact::build_check("web", &name, limit).unwrap())
+                .unwrap();
+            client.admit_across_regions(("limit", "web"), &name, limit).unwrap();
+        }
+        assert_eq!(reporter.limit_overflow_count(), 2);
     }
 }

@@ -7,7 +7,7 @@ use mesh::{
     identity::{ExpectedPeer, SystemRole, TrustDomain},
     model::{Namespace, ObjectId, RegionId, WorkloadId},
     net::grpc::{ChannelTimeouts, ClientCredentials, GrpcCaller, connect_any_node},
-    quota::{REPORTED_MAX, exact::CHECKS_MAX, hash_text},
+    quota::{REPORTED_MAX, build_creator, exact::CHECKS_MAX, hash_text},
     rules::access::ROOT_NAMESPACES,
     runtime::clock,
 };
@@ -26,7 +26,7 @@ use crate::{
     federation::authenticate_peer,
     identity::authz::CallerRole,
     measurements::quota::{
-        RateLimitKey, UsageSample,
+        QuotaCoordinator, RateLimitKey, UsageSample,
         exact::{ExactLimitTables, LimitScope},
     },
     node::context::NodeContext,
@@ -137,6 +137,12 @@ impl RateLimitApi {
                         "object: no such limit has homeRegion {own}; apply it there too"
                     )));
                 }
+                // Whichever clients and replicas a peer names, they use that peer's share of each table.
+                let peer = id.map_or(0, |id| hash_text(id.trust_domain().as_str()));
+                request.replica = QuotaCoordinator::name_peer_replica(peer, &request.replica);
+                for check in &mut request.checks {
+                    check.creator = build_creator(peer, check.creator);
+                }
             }
         }
         Ok((role, account))
@@ -163,10 +169,10 @@ impl RateLimitApi {
                 .record_usage(key, replica.as_ref()?, sample)
         });
         let caps = caps.map(|cap: Option<f64>| cap.unwrap_or(0.0)).collect();
-        let waits_ms = self
-            .tables
-            .lock()
-            .admit((account.clone(), scope), &request.checks, self.began.elapsed());
+        let mut tables = self.tables.lock();
+        let waits_ms = tables.admit((account.clone(), scope), &request.checks, self.began.elapsed());
+        let overflows = std::mem::take(&mut tables.overflows);
+        self.context.replica.quota_coordinator().count_overflows(overflows);
         CountLimitsReply { waits_ms, caps }
     }
 
@@ -275,6 +281,7 @@ mod tests {
                 requests: 1,
                 seconds: 60,
                 burst,
+                creator: 0,
             };
             check.name = compute_check_key(&check, "RequestLimit shop/login");
             table.admit(&check, Duration::ZERO).is_ok()

@@ -5,7 +5,10 @@ use std::{collections::HashMap, time::Duration};
 
 use proto::registry::v1::LimitCheck;
 
-use super::{eviction::evict_least_used, request_limits::compute_counter_key};
+use super::{
+    eviction::evict_fairly,
+    request_limits::{compute_counter_key, hash_caller},
+};
 use crate::rules::access::DescriptorLimit;
 
 /// Maximum checks in one call to the registry.
@@ -17,7 +20,7 @@ pub const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the check for one request against the counter `name`, or `None` unless the limit is shared and small.
 #[must_use]
-pub fn build_check(name: &str, limit: DescriptorLimit) -> Option<LimitCheck> {
+pub fn build_check(caller: &str, name: &str, limit: DescriptorLimit) -> Option<LimitCheck> {
     let (rate, burst) = match limit {
         DescriptorLimit::Shared(rate) => (rate, rate.requests),
         DescriptorLimit::SharedWithBurst(rate, burst) => (rate, burst),
@@ -29,16 +32,17 @@ pub fn build_check(name: &str, limit: DescriptorLimit) -> Option<LimitCheck> {
         requests: rate.requests,
         seconds: rate.seconds,
         burst,
+        creator: hash_caller(caller),
     })
 }
 
-/// A bounded table of GCRA counters. When full, it evicts those that have used the least of their burst. Times are
-/// relative to any fixed origin.
+/// A bounded table of GCRA counters. Times are relative to any fixed origin.
 #[derive(Debug)]
 pub struct ExactCounters {
     counters: HashMap<u64, ExactCounter>,
     counters_max: usize,
     swept_at: Duration,
+    overflows: u64,
 }
 
 #[derive(Debug)]
@@ -47,6 +51,7 @@ struct ExactCounter {
     full_at_us: u64,
     /// How long a whole burst takes to refill.
     refill_us: u64,
+    creator: u64,
 }
 
 fn to_micros(time: Duration) -> u64 {
@@ -60,6 +65,7 @@ impl ExactCounters {
             counters: HashMap::new(),
             counters_max,
             swept_at: Duration::ZERO,
+            overflows: 0,
         }
     }
 
@@ -86,6 +92,12 @@ impl ExactCounters {
         self.counters.len()
     }
 
+    /// How often counters in use were evicted.
+    #[must_use]
+    pub fn overflow_count(&self) -> u64 {
+        self.overflows
+    }
+
     /// Removes the counters that have refilled.
     pub fn sweep(&mut self, now: Duration) {
         self.swept_at = now;
@@ -95,10 +107,16 @@ impl ExactCounters {
 
     /// Removes at least a quarter of the counters.
     pub fn evict(&mut self, now: Duration) {
-        evict_least_used(&mut self.counters, |it| {
-            it.full_at_us.saturating_sub(to_micros(now)) as f64 / it.refill_us as f64
-        });
+        let kept_max = self.count() * 3 / 4;
         self.sweep(now);
+        if self.count() > kept_max {
+            self.overflows += 1;
+            evict_fairly(&mut self.counters, |it| {
+                let used_us = it.full_at_us.saturating_sub(to_micros(now));
+                (it.creator, used_us as f64 / it.refill_us as f64)
+            });
+            self.counters.shrink_to_fit();
+        }
     }
 
     /// Also returns the emission interval.
@@ -111,6 +129,7 @@ impl ExactCounters {
         let interval_us = (u64::from(check.seconds.max(1)) * 1_000_000).div_ceil(u64::from(check.requests.max(1)));
         let counter = self.counters.entry(check.name).or_insert(ExactCounter {
             full_at_us: 0,
+            creator: check.creator,
             refill_us: interval_us.saturating_mul(u64::from(check.burst.max(1))),
         });
         (counter, interval_us)
@@ -128,6 +147,7 @@ mod tests {
             requests: 10,
             seconds,
             burst: 10,
+            creator: 0,
         }
     }
 
@@ -135,7 +155,7 @@ mod tests {
     fn only_small_limits_are_checked() {
         for (requests, seconds, is_small) in [(100, 60, true), (101, 60, false), (1, 1, false), (0, 60, false)] {
             let limit = DescriptorLimit::Shared(RequestRate { requests, seconds });
-            assert_eq!(build_check("a", limit).is_some(), is_small, "{limit:?}");
+            assert_eq!(build_check("web", "a", limit).is_some(), is_small, "{limit:?}");
         }
     }
 
@@ -156,5 +176,26 @@ mod tests {
         table.reject_for(&check, Duration::from_secs(4), Duration::ZERO);
         let results = [1, 4, 4].map(|at| table.admit(&check, Duration::from_secs(at)).map_err(|it| it.as_secs()));
         assert_eq!(results, [Err(3), Ok(()), Err(6)]);
+    }
+
+    #[test]
+    fn neither_a_caller_nor_a_namespace_evicts_the_counters_of_others() {
+        for (namespace, accounts) in [("shop", 1), ("blog", 1_000)] {
+            let mut table = ExactCounters::new(100);
+            let mut admit = |caller: &str, name: &str, requests: u32| {
+                let limit = DescriptorLimit::Shared(RequestRate { requests, seconds: 60 });
+                table
+                    .admit(&build_check(caller, name, limit).unwrap(), Duration::ZERO)
+                    .is_ok()
+            };
+            for expected in [true, true, false] {
+                assert_eq!(admit("spiffe://eu/ns/shop/sa/web", "other", 2), expected);
+                for at in 0..1_000 {
+                    let caller = format!("spiffe://eu/ns/{namespace}/sa/a{}", at % accounts);
+                    admit(&caller, &format!("{at}"), 1);
+                }
+            }
+            assert!(table.overflow_count() > 0);
+        }
     }
 }

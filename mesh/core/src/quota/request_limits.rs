@@ -8,10 +8,13 @@ use parking_lot::Mutex;
 use proto::registry::v1 as pb;
 use sha2::{Digest, Sha256};
 
-use super::{CappedRateLimiter, eviction::evict_least_used};
+use super::{
+    CappedRateLimiter,
+    eviction::{build_creator, evict_fairly},
+};
 use crate::rules::access::{DescriptorLimit, RequestRate};
 
-/// Maximum counters, since their names contain client-supplied values. Beyond it, the least used are evicted.
+/// Maximum counters, since their names contain client-supplied values. Beyond it, some are evicted.
 const COUNTS_MAX: usize = 50_000;
 /// Leaves room for the counters that are created between two scans.
 const COUNTS_NEARLY_FULL: usize = COUNTS_MAX / 5 * 4;
@@ -76,6 +79,7 @@ struct LimitCounter {
     limit: DescriptorLimit,
     /// The configuration object or rule that defines the limit.
     object: Box<str>,
+    creator: u64,
     used_at: Duration,
     /// Requests admitted since the last report.
     used: u64,
@@ -84,7 +88,7 @@ struct LimitCounter {
 }
 
 impl LimitCounter {
-    fn new(limit: DescriptorLimit, object: &str, now: Duration) -> Self {
+    fn new(limit: DescriptorLimit, object: &str, creator: u64, now: Duration) -> Self {
         let limiter = match limit {
             DescriptorLimit::Shared(_) | DescriptorLimit::SharedWithBurst(..) => CappedRateLimiter::with_shared_burst,
             DescriptorLimit::PerCopy(_) => CappedRateLimiter::new,
@@ -93,6 +97,7 @@ impl LimitCounter {
             limiter: limiter(limit.quota()),
             limit,
             object: object.into(),
+            creator,
             used_at: now,
             used: 0,
             refused: 0,
@@ -176,12 +181,18 @@ pub fn hash_text(text: &str) -> u64 {
     first.fold(0, |hash, byte| hash << 8 | u64::from(*byte))
 }
 
+/// Identifies a caller as the creator of counters. The SPIFFE IDs of one namespace are a group.
+pub(super) fn hash_caller(caller: &str) -> u64 {
+    let member = hash_text(caller);
+    build_creator(caller.split_once("/sa/").map_or(member, |it| hash_text(it.0)), member)
+}
+
 impl RequestLimitCounters {
     /// Counts one request against the counter `name` of `object`. Returns the wait time if it is rejected, and whether
     /// the next report has become more urgent.
     pub fn try_admit(
         &self,
-        (object, _caller): (&str, &str),
+        (object, caller): (&str, &str),
         name: &str,
         limit: DescriptorLimit,
         now: Duration,
@@ -192,7 +203,9 @@ impl RequestLimitCounters {
         let counted = compute_counter_key(name, limit);
         let mut table = self.table.lock();
         table.make_room_for(counted, now);
-        let (admitted, due) = table.get_or_create(counted, limit, object, now).admit(1, now);
+        let (admitted, due) = table
+            .get_or_create(counted, limit, object, || hash_caller(caller), now)
+            .admit(1, now);
         (admitted, table.queue_if_due(counted, due))
     }
 
@@ -220,7 +233,9 @@ impl RequestLimitCounters {
         let is_overflow = table.make_room_for(counted, now);
         // Hits beyond the whole limit are rejected but use it up, because they may report work that is already done.
         let charged = hits.min(rate.requests.into());
-        let counter = table.get_or_create(counted, limit, rule, now);
+        // The client is unknown, so rules get equal shares. The name of a rule starts with its domain.
+        let creator = || build_creator(hash_text(rule.split_once(' ').map_or(rule, |it| it.0)), hash_text(rule));
+        let counter = table.get_or_create(counted, limit, rule, creator, now);
         let (admitted, due) = counter.admit(charged, now);
         let (available, until_full) = counter.limiter.balance(now);
         let outcome = HitsOutcome {
@@ -274,10 +289,17 @@ impl RequestLimitCounters {
 }
 
 impl RateLimitCounterTable {
-    fn get_or_create(&mut self, name: u64, limit: DescriptorLimit, object: &str, now: Duration) -> &mut LimitCounter {
+    fn get_or_create(
+        &mut self,
+        name: u64,
+        limit: DescriptorLimit,
+        object: &str,
+        creator: impl FnOnce() -> u64,
+        now: Duration,
+    ) -> &mut LimitCounter {
         self.counts
             .entry(name)
-            .or_insert_with(|| LimitCounter::new(limit, object, now))
+            .or_insert_with(|| LimitCounter::new(limit, object, creator(), now))
     }
 
     /// Returns whether the next report has become more urgent.
@@ -298,8 +320,8 @@ impl RateLimitCounterTable {
         let is_full = self.counts.len() >= COUNTS_MAX;
         if is_full {
             self.overflows += 1;
-            evict_least_used(&mut self.counts, |it| {
-                1.0 - it.limiter.balance(now).0 / it.limit.quota().burst
+            evict_fairly(&mut self.counts, |it| {
+                (it.creator, 1.0 - it.limiter.balance(now).0 / it.limit.quota().burst)
             });
         }
         is_full
@@ -497,5 +519,24 @@ mod tests {
         );
         let later = [41, 42, 43, 44].map(|at| count_admitted(&counts, "a", rate, at));
         assert_eq!(later, [1, 0, 1, 0], "what the burst had left is gone");
+    }
+
+    #[test]
+    fn caller_that_invents_values_evicts_only_its_own_counters() {
+        let (counts, rate) = (RequestLimitCounters::default(), build_shared_limit(15, 60));
+        assert_eq!(count_admitted(&counts, "other", rate, 0), 10);
+        for name in 0..COUNTS_MAX {
+            let added = counts.try_admit(
+                ("limit", "cart"),
+                &name.to_string(),
+                build_shared_limit(1, 60),
+                Duration::ZERO,
+            );
+            assert_eq!(added.0, Ok(()));
+        }
+        assert_eq!(
+            (counts.overflow_count(), count_admitted(&counts, "other", rate, 0)),
+            (1, 5)
+        );
     }
 }

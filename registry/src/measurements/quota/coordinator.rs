@@ -11,10 +11,10 @@ use std::{
 use mesh::{
     model::{RegionId, TenantId, WorkloadId},
     ops::MetricsRegistry,
-    quota::{REPORTED_MAX, relaxed_cap},
+    quota::{REPORTED_MAX, hash_text, relaxed_cap},
     runtime::clock,
 };
-use metrics::Gauge;
+use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use proto::{federation::v1 as peer, registry::v1 as pb};
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,8 @@ const URGENT_REPORT_WINDOW: Duration = Duration::from_millis(500);
 /// workload that fabricates them cannot crowd out tenant reports.
 const REPORTS_MAX: usize = 100_000;
 const CALLER_REPORTS_MAX: usize = 5_000;
-/// Maximum per-caller rate limit buckets tracked for one service account. A new one evicts the least used.
+/// Maximum per-caller rate limit buckets of one service account, for this region and for each peer. A new one evicts
+/// the least used.
 pub(super) const CALLERS_MAX: usize = 1_000;
 /// Maximum buckets of all service accounts. Proxies enforce further ones locally.
 const ACCOUNTS_MAX: usize = 100_000;
@@ -80,6 +81,7 @@ struct QuotaCoordinatorInner {
     /// Signals an urgent report.
     woken: Notify,
     tenants_over_limit: Gauge,
+    overflows: Counter,
 }
 
 #[derive(Default)]
@@ -91,6 +93,8 @@ struct QuotaState {
     granted_at: Duration,
     /// The usage accounting for each rate limit. Used only while this node is the leader.
     accounts: BTreeMap<RateLimitKey, RateLimitAccount>,
+    /// The accounts that no proxy of this region has used, each with the peer that created it.
+    peer_accounts: BTreeMap<RateLimitKey, u64>,
     /// Per-caller limits that currently have a cap.
     capped: BTreeSet<RateLimitKey>,
     swept_at: Duration,
@@ -112,8 +116,22 @@ impl QuotaCoordinator {
                 state: Mutex::default(),
                 woken: Notify::new(),
                 tenants_over_limit,
+                overflows: metrics.counter(
+                    "isthmus_quota_counter_overflows_total",
+                    "times that the leader evicted or refused rate limit counters because a table was full",
+                    &[],
+                ),
             }),
         }
+    }
+
+    pub(crate) fn count_overflows(&self, count: u64) {
+        self.inner.overflows.increment(count);
+    }
+
+    /// Names a replica that the peer with this hash reports for. The name tells the leader where the usage came from.
+    pub(crate) fn name_peer_replica(peer: u64, replica: &str) -> String {
+        format!("isthmus-peer-{peer:x}-{:x}", hash_text(replica))
     }
 
     fn now(&self) -> Duration {
@@ -160,7 +178,7 @@ impl QuotaCoordinator {
         let cap = cap.map(|cap| relaxed_cap(cap, self.now().saturating_sub(quotas.granted_at)));
         let capacity = match limited {
             RateLimitKey::Tenant(_) => REPORTS_MAX,
-            RateLimitKey::Callers(..) => CALLER_REPORTS_MAX,
+            RateLimitKey::Callers(..) => limit_for(find_peer(proxy), CALLER_REPORTS_MAX),
         };
         if count.used + count.refused > 0 && quotas.reports.len() < capacity {
             quotas.reports.push(QuotaUsageReport {
@@ -215,9 +233,13 @@ impl QuotaCoordinator {
         let mut due = std::mem::take(&mut quotas.capped);
         for report in reports {
             let count = UsageSample::new(report.used, report.refused, report.over_ms);
-            let has_room = quotas.accounts.len() < ACCOUNTS_MAX
+            let peer = find_peer(&report.proxy);
+            let has_room = quotas.accounts.len() < limit_for(peer, ACCOUNTS_MAX)
                 || matches!(report.limited, RateLimitKey::Tenant(_))
                 || quotas.accounts.contains_key(&report.limited);
+            if !has_room || quotas.make_room_for(&report.limited, peer) {
+                self.count_overflows(1);
+            }
             if has_room && let Some(terms) = report.limited.params(state) {
                 let account = quotas.get_or_create_account(&report.limited, terms, now);
                 account.record_proxy_usage(report.proxy, count, now);
@@ -257,6 +279,14 @@ impl QuotaCoordinator {
             }
             !account.is_idle()
         });
+        if is_sweep {
+            let QuotaState {
+                accounts,
+                peer_accounts,
+                ..
+            } = &mut *quotas;
+            peer_accounts.retain(|key, _| accounts.contains_key(key));
+        }
         (quotas.region_shares, quotas.capped) = (shares, capped);
         // Count the tenants over their limit. Only tenant grants list usage by region in `uses`.
         let over = grants.iter().filter(|it| it.cap.is_some() && !it.uses.is_empty());
@@ -319,24 +349,50 @@ fn tenant_home_region<'a>(state: &'a CatalogState, id: &TenantId) -> Option<&'a 
     Some(&state.tenant(id)?.region)
 }
 
+/// Reverses [`QuotaCoordinator::name_peer_replica`].
+fn find_peer(replica: &WorkloadId) -> Option<u64> {
+    let (peer, _) = replica.as_str().strip_prefix("isthmus-peer-")?.split_once('-')?;
+    u64::from_str_radix(peer, 16).ok()
+}
+
+/// Reserves half of a queue or table for this region.
+fn limit_for(peer: Option<u64>, limit: usize) -> usize {
+    if peer.is_some() { limit / 2 } else { limit }
+}
+
 impl QuotaState {
+    /// Records which region uses a bucket. Returns whether it had to evict others, which are all of that region.
+    fn make_room_for(&mut self, limited: &RateLimitKey, peer: Option<u64>) -> bool {
+        if peer.is_none() {
+            self.peer_accounts.remove(limited);
+        }
+        let Some(range) = limited.owner_range().filter(|_| !self.accounts.contains_key(limited)) else {
+            return false;
+        };
+        self.peer_accounts.extend(peer.map(|peer| (limited.clone(), peer)));
+        let siblings = self
+            .accounts
+            .range(range)
+            .filter(|(key, _)| self.peer_accounts.get(*key).copied() == peer);
+        if siblings.clone().count() < CALLERS_MAX {
+            return false;
+        }
+        // Evict a tenth, so that many new buckets share the cost of ranking.
+        let mut ranked: Vec<_> = siblings.map(|(key, it)| (it.weight(), key.clone())).collect();
+        ranked.sort_by(|one, other| other.0.total_cmp(&one.0));
+        for (_, key) in &ranked[CALLERS_MAX / 10 * 9..] {
+            self.accounts.remove(key);
+            self.peer_accounts.remove(key);
+        }
+        true
+    }
+
     fn get_or_create_account(
         &mut self,
         limited: &RateLimitKey,
         terms: RateLimitParams,
         now: Duration,
     ) -> &mut RateLimitAccount {
-        if let Some(siblings) = limited.owner_range().filter(|_| !self.accounts.contains_key(limited)) {
-            let siblings = || self.accounts.range(siblings.clone());
-            if siblings().count() >= CALLERS_MAX {
-                // Evict a tenth, so that many new buckets share the cost of ranking.
-                let mut ranked: Vec<_> = siblings().map(|(key, it)| (it.weight(), key.clone())).collect();
-                ranked.sort_by(|one, other| one.0.total_cmp(&other.0));
-                for (_, key) in &ranked[..CALLERS_MAX / 10] {
-                    self.accounts.remove(key);
-                }
-            }
-        }
         let account = || RateLimitAccount::new(terms, now);
         self.accounts.entry(limited.clone()).or_insert_with(account)
     }

@@ -243,3 +243,24 @@ async fn light_clients_do_not_evict_a_heavy_one() {
     let grants = service.coordinator.charge(&service.world.state, Vec::new());
     assert!(grants.iter().any(|it| it.limited == key(0) && it.cap.is_some()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn peer_does_not_evict_the_buckets_of_this_region() {
+    let service = RateLimitedService::new(RATES[0]);
+    let key = |name| super::super::RateLimitKey::Callers("shop/pay".parse().unwrap(), name, RATES[0]);
+    let remote = super::super::coordinator::QuotaCoordinator::name_peer_replica(u64::MAX, "pay-0");
+    let reports = (0..2_000).map(|name| super::super::coordinator::QuotaUsageReport {
+        limited: key(name),
+        proxy: remote.parse().unwrap(),
+        used: 5_000,
+        refused: 0,
+        over_ms: 1_000,
+    });
+    let mut reports: Vec<_> = reports.collect();
+    for (at, report) in reports[..2].iter_mut().enumerate() {
+        (report.limited, report.used, report.proxy) = (key(0), 500, service.replicas[at].0.clone());
+    }
+    let grants = service.coordinator.charge(&service.world.state, reports);
+    assert!(grants.iter().any(|it| it.limited == key(0) && it.cap.is_some()));
+    assert!(service.coordinator.account_count() <= super::super::coordinator::CALLERS_MAX + 1);
+}
