@@ -7,15 +7,17 @@ use std::{
     future::poll_fn,
     pin::pin,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use http::{HeaderValue, Method, header::RETRY_AFTER, response};
 use mesh::{
     identity::SpiffeId,
     model::ServiceName,
-    rules::access::PriorityClass,
+    rules::access::{JwtClaims, PriorityClass},
     traffic::{AttemptOutcome, Reason},
 };
+use tokio::time::timeout;
 
 use super::{
     InboundWorker, ServedPort,
@@ -42,6 +44,10 @@ use crate::{
         RequestArrival, RequestDetails, ServedGuest,
     },
 };
+
+/// How long a request keeps its capacity while the registry decides about a rate limit. Covers a round trip within the
+/// region, so that a request seldom has to queue twice.
+const IDLE_PERMIT_MAX: Duration = Duration::from_millis(10);
 
 /// The request handler of one admitted inbound connection.
 pub(crate) struct InboundHandler {
@@ -129,41 +135,38 @@ impl InboundHandler {
         {
             Box::pin(shared.faults.apply_to_request(service, call, &mut body, respond)).await?;
         }
-        let rank = shared
-            .authorizer
-            .request_priority(&self.origin, &call.head, token.as_ref());
-        let slot = match self.enter_gate(call, rank.as_ref(), caller) {
-            None => None,
-            Some(GateEntry::Admitted(slot)) => Some(slot),
-            Some(GateEntry::Queued(queued)) => Some(Box::pin(wait_in_queue(queued, &mut body, respond)).await?),
-            Some(entry @ (GateEntry::Shed | GateEntry::Redirected)) => {
-                respond.summary.is_redirected = matches!(entry, GateEntry::Redirected);
-                return Err(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded));
-            }
-        };
+        let call = &*call;
         // The capacity permit is held until the response ends.
-        let permit = match shared.capacity.try_acquire(rank, || self.origin.client_name()) {
-            Ok(permit) => permit,
-            Err(OverloadError::PriorityShed(rank))
-                if caller.fallback == Fallback::None && !rank.max_wait().is_zero() =>
-            {
-                Box::pin(self.wait_for_capacity(rank, &mut body, respond)).await?
-            }
-            Err(error) => return Err(DeliveryError::Overloaded(error)),
-        };
+        let (mut slot, mut permit) = self
+            .reserve_capacity(call, token.as_ref(), caller, &mut body, respond)
+            .await?;
         // A request rejected by load shedding or by a rate limit does not count against the other.
         if shared.authorizer.has_rate_limits() {
-            let checked = Box::pin(
+            let mut checked = Box::pin(
                 shared
                     .authorizer
                     .check_rate_limits(&self.origin, &call.head, token.as_ref()),
             );
-            if let Err(refused) = checked.await {
-                permit.refund();
-                return Err(DeliveryError::Refused(Box::new(refused)));
+            let prompt = Box::pin(timeout(IDLE_PERMIT_MAX, &mut checked)).await;
+            match prompt {
+                Ok(Ok(())) => {}
+                Ok(Err(refused)) => {
+                    permit.refund();
+                    return Err(DeliveryError::Refused(Box::new(refused)));
+                }
+                Err(_) => {
+                    permit.refund();
+                    if let Some(unused) = slot {
+                        // Dropping it would tell the gate that a client gave up.
+                        unused.finish(AttemptOutcome::Ignored);
+                    }
+                    checked.await.map_err(|it| DeliveryError::Refused(Box::new(it)))?;
+                    (slot, permit) =
+                        Box::pin(self.reserve_capacity(call, token.as_ref(), caller, &mut body, respond)).await?;
+                }
             }
         }
-        let call = &*call;
+        let _permit = permit;
         let is_guest = slot.as_ref().is_some_and(ConcurrencyPermit::is_guest);
         let delivery = Delivery {
             arrival,
@@ -181,6 +184,38 @@ impl InboundHandler {
         run_until_revoked(delivered, is_watched, revoked)
             .await
             .unwrap_or(Err(DeliveryError::ResponseTruncated))
+    }
+
+    /// Passes the adaptive concurrency limit and load shedding.
+    async fn reserve_capacity(
+        &self,
+        call: &ProxyRequest,
+        token: Option<&JwtClaims>,
+        caller: CallerClass,
+        body: &mut impl ReadBody,
+        respond: &mut ObservedResponder<'_, impl ResponseWriter>,
+    ) -> Result<(Option<ConcurrencyPermit<'_>>, CapacityPermit<'_>), DeliveryError> {
+        let shared = &self.local.shared;
+        let rank = shared.authorizer.request_priority(&self.origin, &call.head, token);
+        let slot = match self.enter_gate(call, rank.as_ref(), caller) {
+            None => None,
+            Some(GateEntry::Admitted(slot)) => Some(slot),
+            Some(GateEntry::Queued(queued)) => Some(Box::pin(wait_in_queue(queued, body, respond)).await?),
+            Some(entry @ (GateEntry::Shed | GateEntry::Redirected)) => {
+                respond.summary.is_redirected = matches!(entry, GateEntry::Redirected);
+                return Err(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded));
+            }
+        };
+        let permit = match shared.capacity.try_acquire(rank, || self.origin.client_name()) {
+            Ok(permit) => permit,
+            Err(OverloadError::PriorityShed(rank))
+                if caller.fallback == Fallback::None && !rank.max_wait().is_zero() =>
+            {
+                Box::pin(self.wait_for_capacity(rank, body, respond)).await?
+            }
+            Err(error) => return Err(DeliveryError::Overloaded(error)),
+        };
+        Ok((slot, permit))
     }
 
     /// Takes the headers with which the client's proxy describes the request.
