@@ -70,15 +70,16 @@ class Site(Mesh):
         self.application = Application()
 
     def start_service(self, region: str, replicas: int, *objects: Json) -> None:
-        """Starts a region. Its proxies have `objects` from their first view."""
-        self.start_region(region)
+        """Starts a region, unless it runs. Its proxies have `objects` from their first view."""
+        if region not in self.regions:
+            self.start_region(region)
         self.apply(region, objects)
         services = [Service("pay", 80, self.application.server_port)]
         for at in range(replicas):
             self.start_proxy(region, f"pay-{at}", "shop", services=services, labels={"app": "pay"}, account="pay")
 
-    def start_edge(self, region: str, replicas: int, limit: Json) -> list[str]:
-        """Starts a region with ingresses, and returns their addresses."""
+    def start_edge(self, region: str, replicas: int, limit: Json, nodes: Sequence[str] = ()) -> list[str]:
+        """Starts a region with ingresses, and returns their addresses. `nodes` has a registry address for each."""
         port = allocate_port()
         gateway = build_gateway({"name": "http", "port": port, "protocol": "HTTP"})
         rule = build_rule("/", "pay", {"type": "CORS", "cors": {"allowOrigins": [ORIGIN]}})
@@ -87,10 +88,12 @@ class Site(Mesh):
         for at in range(1, replicas + 1):
             name, account = f"edge-{at}", "public-isthmus"
             workload = {"id": f"{region}-{name}", "namespace": "shop", "service_account": account}
-            settings = {
+            settings: Json = {
                 "workload": {**workload, "labels": {"app": "edge"}},
                 "ingress": {"gateway": "public", "bind": f"127.0.0.{at}", "trusted_ranges": ["127.0.0.0/8"]},
             }
+            if nodes:
+                settings["registry"] = [nodes[at - 1]]
             self._start_agent("ingress", region, name, "shop", account, settings, "")
             addresses.append(f"127.0.0.{at}:{port}")
         eventually("the limit", lambda: visit(addresses, [0] * replicas, "/closed"), [429] * replicas)

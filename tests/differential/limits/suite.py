@@ -4,7 +4,7 @@ import argparse
 import itertools
 import re
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 
@@ -77,6 +77,18 @@ def check_registry_down(site: Site) -> None:
     eventually("after the restart", lambda: count_admitted(ingresses), 10)
 
 
+def check_followers(site: Site) -> None:
+    """Each ingress connects to another follower, so one still needs forwarding after the election."""
+    leader = site.start_region("eu").registry
+    followers = [site.join_node("eu", number)[1] for number in (2, 3)]
+    ingresses = site.start_edge("eu", 2, HOURLY, followers)
+    eventually("voters", lambda: [it["voter"] for it in site.query("eu", "status")["nodes"]], [True] * 3)
+    eventually("through followers", lambda: count_admitted(ingresses), 10)
+    site.kill(leader)
+    expect("during the election", set(visit(ingresses, [1] * 30)), {200, 429})
+    eventually("with a new leader", lambda: count_admitted(ingresses), 10)
+
+
 def check_regions(site: Site) -> None:
     limit = build_limit("edge", "remote_address", 10, "hour", homeRegion="eu")
     eu, us = site.start_edge("eu", 1, limit), site.start_edge("us", 2, limit)
@@ -132,10 +144,32 @@ def check_priority(site: Site, replicas: int) -> None:
         expect("the burst", list(burst), [200] * 10 * replicas)
 
 
+def check_slow_registry(site: Site) -> None:
+    """A request that waits for the registry leaves the only slot to a later one."""
+    limit = build_limit("pay", "path", 100, "minute")
+    limit["spec"]["descriptors"][1]["value"] = "/login/hold"
+    spec = {"concurrent": 1, "classes": [{"name": "all", "maxWait": "60s"}]}
+    site.start_service("eu", 1, limit, build_object("isthmus.dev/v1", "RequestPriority", "pay", spec))
+    web, application = site.start_proxy("eu", "web", "shop"), site.application
+    application.release.set()
+    eventually("the limit", lambda: call(web, "http://pay.shop/closed")[0], 429)
+
+    def list_arrivals() -> list[str]:
+        application.held.clear()
+        with frozen(site.regions["eu"].registry), ThreadPoolExecutor() as pool:
+            wait([pool.submit(call, web, "http://pay.shop/login/hold")], timeout=0.5)
+            call(web, "http://pay.shop/other/hold")
+        return application.held
+
+    eventually("the order of arrival", list_arrivals, ["/other/hold", "/login/hold"])
+
+
 GROUPS: Groups[Site] = {
     "default": {
         "regions": check_regions,
         "registry-down": check_registry_down,
+        "followers": check_followers,
+        "slow-registry": check_slow_registry,
         "visitors": check_visitors,
         "replicas": check_replicas,
         "preflights": check_preflights,
