@@ -47,7 +47,7 @@ pub(crate) struct ApplyArgs {
     pub(crate) from: ObjectFileArgs,
     #[command(flatten)]
     pub(crate) target: ApplyTargetArgs,
-    /// Refuse the change if requests of the last hour would fail, or if a workload loses its last ALLOW policy
+    /// Refuse the change if live requests would or may fail, or if a workload loses its last ALLOW policy
     #[arg(long)]
     pub(crate) check: bool,
     /// Undo the change after this long: restore the previous version of each object, or delete a new one

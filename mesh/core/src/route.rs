@@ -37,6 +37,8 @@ pub use delivery::{Recipients, RuleDelivery};
 pub(crate) use destination::ExternalResolver;
 #[doc(hidden)]
 pub use destination::{Destination, ExternalTarget};
+#[doc(hidden)]
+pub use egress::changes::list_egress_risks;
 pub use egress::{
     AuthServiceEgress, EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes,
     EgressGatewayTarget, EgressRoutes, EgressRoutesCache, ExternalRoute,

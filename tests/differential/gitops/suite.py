@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from differential.checks import Groups, add_check_arguments, eventually, expect, run_checks
+from differential.edge.objects import build_gateway
 from differential.gitops.site import (
     Object,
     Site,
@@ -17,7 +18,7 @@ from differential.gitops.site import (
     to_yaml,
     wait_for_status,
 )
-from differential.mesh import require_tools, run_program, try_program
+from differential.mesh import Service, allocate_port, require_tools, run_program, try_program
 
 ROOT = Path(__file__).parents[3]
 NETWORKING = "networking.istio.io/v1"
@@ -109,6 +110,67 @@ def check_pull_request(site: Site) -> None:
     assert "warning: shop/web → pay.shop" in site.run(0, "apply", "-f", "-", stdin=to_yaml(deny))
     site.run(0, "rollback", "ap", "shop/deny")
     expect("after rolling back a creation", site.list_names(), {"allow"})
+
+
+def expect_risk(site: Site, text: str, *objects: Object) -> None:
+    eventually(text, lambda: text in site.sync(0, "shop", to_yaml(*objects), command="diff"))
+    assert text in site.sync(4, "shop", to_yaml(*objects), "--check")
+
+
+def check_path_risks(site: Site) -> None:
+    (web,) = site.start("eu", "web")
+    site.sync(0, "shop", to_yaml(deny_paths("deny", "/a", "/b")))
+    with steady_traffic({(web, "/"): 200}):
+        expect_risk(site, "depends on the path", deny_paths("deny", "/a", "/"))
+        writes = build_policy("writes", "ALLOW", {"to": [{"operation": {"methods": ["POST"]}}]})
+        expect_risk(site, "depends on the method", writes)
+        site.sync(0, "shop", to_yaml(deny_paths("renamed", "/a")), "--check")
+
+
+def check_unrecorded_callers(site: Site) -> None:
+    site.start_region("eu")
+    site.start_proxy("eu", "db", "shop", services=[Service("db", 5432, allocate_port(), "tcp")])
+    site.apply("eu", [build_gateway({"name": "http", "port": allocate_port(), "protocol": "HTTP"})])
+    site.start_ingress("eu", "public", "shop", 'ingress = { gateway = "public", bind = "127.0.0.1" }')
+    for text in ("the clients of port 5432", "the ingress shop/public-isthmus may deny"):
+        expect_risk(site, text, deny_paths("deny", "/a"))
+    site.sync(0, "shop", to_yaml(deny_paths("deny", "/a")))
+    site.sync(0, "shop", to_yaml(deny_paths("renamed", "/a")), "--check")
+
+
+def check_fallback_risks(site: Site) -> None:
+    (web,) = site.start("eu", "web")
+    subsets = [{"name": it, "labels": {"version": it}} for it in ("v1", "v2")]
+    http = [{"route": [{"destination": {"host": "pay", "subset": "v2"}}]}]
+    route = build_object(NETWORKING, "VirtualService", "pay", {"hosts": ["pay"], "http": http})
+    rules = [route, build_object(NETWORKING, "DestinationRule", "pay", {"host": "pay", "subsets": subsets})]
+
+    def fall_back(*targets: Object) -> Object:
+        return build_object("isthmus.dev/v1", "FailoverPolicy", "pay", {"service": "pay", "fallback": targets})
+
+    site.sync(0, "shop", to_yaml(*rules, fall_back({"subset": "v1"})))
+    with steady_traffic({(web, "/"): 200}):
+        for objects in (rules, [*rules, fall_back({"service": "gone"})]):
+            expect_risk(site, "subset v2 of pay.shop is left without", *objects)
+        site.sync(0, "shop", to_yaml(*rules, fall_back({"service": "gone"}, {"subset": "v1"})), "--check")
+
+
+def check_egress_risks(site: Site) -> None:
+    site.start("eu")
+    ports = [{"number": 443, "name": "tls", "protocol": "TLS"}]
+    entry = build_object(NETWORKING, "ServiceEntry", "bank", {"hosts": ["api.bank.example"], "ports": ports})
+
+    def allow(host: str, **spec: str) -> Object:
+        return build_object("isthmus.dev/v1", "EgressPolicy", "out", {"default": "deny", "allow": [host], **spec})
+
+    host = "api.maps.example"
+    site.sync(0, "shop", to_yaml(entry, allow(host)))
+    expect_risk(site, f"denies {host}", entry, allow(f"{host}:443"))
+    expect_risk(site, "denies api.bank.example:443", allow(host))
+    expect_risk(site, "gone.shop has no ready endpoint", entry, allow(host, gateway="gone.shop"))
+    site.sync(0, "shop", to_yaml(entry, allow("*.maps.example")), "--check")
+    site.sync(0, "shop", to_yaml(entry), "--check")
+    expect_risk(site, "denies unlisted hosts", entry, allow(host))
 
 
 def check_membership(site: Site) -> None:
@@ -205,6 +267,10 @@ GROUPS: Groups[Site] = {
     "default": {
         "three-regions": check_three_regions,
         "pull-request": check_pull_request,
+        "path-risks": check_path_risks,
+        "unrecorded-callers": check_unrecorded_callers,
+        "fallback-risks": check_fallback_risks,
+        "egress-risks": check_egress_risks,
         "opentofu": check_opentofu,
         "membership": check_membership,
         "concurrent-runs": check_concurrent_runs,

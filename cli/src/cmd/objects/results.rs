@@ -37,14 +37,24 @@ struct RegionResult {
 
 impl RegionResult {
     fn add_diff(&mut self, reply: ApplyChangeReply, sources: &[ObjectFromFile]) -> CliResult {
-        let outcomes = send::insert_skipped_outcomes(reply.result.unwrap_or_default(), sources).outcomes;
+        let result = reply.result.unwrap_or_default();
+        self.warnings = reply.risks;
+        self.warn_about_denials(&build_report(result.clone(), sources, true));
+        let outcomes = send::insert_skipped_outcomes(result, sources).outcomes;
         for outcome in &outcomes {
             let name = format_object_name(outcome.name.as_ref());
             self.text += &compare::render_unified_diff(&name, &outcome.before, &outcome.after)?;
         }
         self.text = non_empty_or(&self.text, "no differences").to_owned();
-        (self.result, self.warnings) = (Some(RegionOutput::Diff(outcomes)), reply.risks);
+        self.result = Some(RegionOutput::Diff(outcomes));
         Ok(())
+    }
+
+    fn warn_about_denials(&mut self, report: &ApplyReport) {
+        if !report.cut_off.is_empty() {
+            self.warnings
+                .extend(report.render_denied_traffic().lines().map(str::to_owned));
+        }
     }
 
     /// Fails if the region refused the change.
@@ -54,10 +64,7 @@ impl RegionResult {
         self.warnings = reply.risks;
         // Scripts read the standard output of an apply, so callers that it cuts off go to standard error.
         if !dry_run {
-            if !report.cut_off.is_empty() {
-                self.warnings
-                    .extend(report.render_denied_traffic().lines().map(str::to_owned));
-            }
+            self.warn_about_denials(&report);
             (report.cut_off, report.counted_ms, report.unanswered) = (Vec::new(), 0, Vec::new());
         }
         self.text = non_empty_or(&report.render_text(), "no changes").to_owned();

@@ -135,6 +135,19 @@ impl Authorizer {
         })
     }
 
+    /// Whether a request that `earlier` allows may be denied now. `call` has what is known about it, if anything.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_deny_more(&self, earlier: &Self, call: Option<&AccessRequest<'_>>) -> bool {
+        let becomes_strict = [UnspecifiedMode::For, UnspecifiedMode::Against]
+            .into_iter()
+            .any(|mode| {
+                let call = call.copied().unwrap_or_default().with_unspecified(mode);
+                self.modes.plaintext_denial(&call).is_some() && earlier.modes.plaintext_denial(&call).is_none()
+            });
+        becomes_strict || self.access.may_deny_more(&earlier.access, call)
+    }
+
     fn evaluate(&self, call: &AccessRequest<'_>) -> AccessDecision {
         let plain = self.modes.plaintext_denial(call);
         plain.map_or_else(|| self.access.evaluate(call), AccessDecision::Refused)
@@ -311,5 +324,24 @@ mod tests {
         }))];
         let expected = "depends the application's port: PeerAuthentication shop/default";
         assert_eq!(format_prediction(&but_one, None, "GET", "/"), expected);
+    }
+
+    #[test]
+    fn only_narrower_policies_may_deny_more() {
+        for (action, field, is_narrower) in [
+            ("DENY", "paths", true),
+            ("ALLOW", "paths", false),
+            ("ALLOW", "notPaths", true),
+        ] {
+            let compile = |name: &str, paths: &[&str]| {
+                let spec = json!({"action": action, "rules": [{"to": [{"operation": {field: paths}}]}]});
+                Authorizer::compile(&build_view(&[build_policy("shop", name, spec)]), &build_workload())
+            };
+            let (one, two) = (compile("old", &["/a"]), compile("old", &["/a", "/b"]));
+            assert_eq!(two.may_deny_more(&one, None), is_narrower, "{action} {field}");
+            assert_eq!(one.may_deny_more(&two, None), !is_narrower, "{action} {field}");
+            assert!(one.may_deny_more(&Authorizer::default(), None));
+            assert!(!compile("renamed", &["/a"]).may_deny_more(&one, None));
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! The compiled inbound policies of one workload, in evaluation order: external providers, JWTs, DENY, ALLOW, rate
 //! limits, priorities. Deterministic, no I/O.
 
+mod comparison;
+
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use super::objects_in_scope;

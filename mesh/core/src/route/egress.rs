@@ -4,6 +4,7 @@
 
 mod auth_services;
 mod cache;
+pub(super) mod changes;
 mod destination_rules;
 pub(super) mod entries;
 mod entry_routes;

@@ -14,7 +14,7 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(in crate::route) struct EgressGuardrails {
     /// Oldest first.
-    policies: Vec<Arc<ParsedObject>>,
+    pub(super) policies: Vec<Arc<ParsedObject>>,
     /// The ServiceEntries of the root namespaces, which have the same authors as the guardrails.
     root_entries: ServiceEntries,
 }

@@ -86,6 +86,31 @@ impl PolicyRule {
         self.from.iter().chain(&self.to).flatten().chain(&self.when)
     }
 
+    /// Whether this rule is certain to match all requests that `other` matches, of those that `call` describes.
+    pub(crate) fn covers(
+        &self,
+        other: &Self,
+        call: Option<&AccessRequest<'_>>,
+        mesh: &MeshDomains,
+        is_allow: bool,
+    ) -> bool {
+        let follows = |terms: &[PolicyCondition], given: &[PolicyCondition]| {
+            terms.iter().all(|term| match call {
+                Some(call) if term.attribute.name_if_unspecified(call).is_none() => term.matches(call, mesh, is_allow),
+                _ => given.iter().any(|it| term.follows_from(it)),
+            })
+        };
+        let includes = |own: &[Vec<PolicyCondition>], others: &[Vec<PolicyCondition>]| {
+            let is_covered = |given: &[PolicyCondition]| own.is_empty() || own.iter().any(|it| follows(it, given));
+            is_covered(&[]) || !others.is_empty() && others.iter().map(Vec::as_slice).all(is_covered)
+        };
+        includes(&self.from, &other.from) && includes(&self.to, &other.to) && follows(&self.when, &other.when)
+    }
+
+    pub(crate) fn is_unconditional(&self) -> bool {
+        self.all_conditions().next().is_none()
+    }
+
     fn is_http(&self) -> bool {
         self.all_conditions().any(|term| term.attribute.is_http())
     }

@@ -193,6 +193,14 @@ impl PolicyCondition {
             && !self.not_values.iter().any(test(excluded))
     }
 
+    /// Whether every request that satisfies `other` satisfies this condition. Compares patterns only for equality.
+    pub(super) fn follows_from(&self, other: &Self) -> bool {
+        let has_all = !other.values.is_empty() && other.values.iter().all(|it| self.values.contains(it));
+        self.attribute == other.attribute
+            && (self.values.is_empty() || has_all)
+            && self.not_values.iter().all(|it| other.not_values.contains(it))
+    }
+
     fn value_matches(
         &self,
         matcher: &ValueMatcher,

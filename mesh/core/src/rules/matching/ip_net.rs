@@ -10,7 +10,7 @@ pub struct IpRange(IpNet);
 
 impl IpRange {
     /// The first and the last address.
-    pub(in crate::rules) fn bounds(&self) -> [IpAddr; 2] {
+    pub(crate) fn bounds(&self) -> [IpAddr; 2] {
         [self.0.network(), self.0.broadcast()]
     }
 

@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use http::HeaderMap;
 use mesh::{
     identity::{SpiffeId, TrustDomain},
-    model::{Endpoint, Port, ServiceName, View},
+    model::{Endpoint, Port, ServiceName},
     rules::{
         Spec,
         access::{
             AccessDecision, AccessPrediction, AccessRequest, Authorizer, HttpAttributes, NormalizedPath,
-            PolicyWorkload, UnspecifiedMode, find_application_address, find_workload_objects, group_by_workload,
+            PolicyWorkload, UnspecifiedMode, find_application_address, group_by_workload,
         },
     },
     traffic::{TrafficCallee, TrafficCaller, TrafficEdge},
@@ -41,15 +41,14 @@ impl AccessLoss {
         }
     }
 
-    fn from_predictions(before: &AccessPrediction, after: &AccessPrediction) -> Option<Self> {
+    fn from_predictions(before: &AccessPrediction, after: &AccessPrediction, may_deny_more: bool) -> Option<Self> {
         let is_refused =
             |answer: &AccessPrediction| matches!(answer, AccessPrediction::Sure(AccessDecision::Refused(_)));
         match (before, after) {
-            (before, after) if before == after || is_refused(before) => None,
+            (before, _) if is_refused(before) => None,
             (AccessPrediction::Sure(_), after) if is_refused(after) => Some(Self::Refused),
             (_, after) if is_refused(after) => Some(Self::Partly),
-            (_, AccessPrediction::Sure(_)) => None,
-            _ => Some(Self::Depends),
+            _ => may_deny_more.then_some(Self::Depends),
         }
     }
 }
@@ -58,16 +57,18 @@ impl AccessLoss {
 struct PortAuthorizers {
     authorizers: Arc<[Authorizer; 2]>,
     to: Option<SocketAddr>,
-    /// Whether a changed object applies to the endpoints.
-    is_affected: bool,
 }
 
 impl PortAuthorizers {
     /// Evaluates the change for a caller, leaving request attributes unspecified.
     fn impact_on(&self, caller: Option<&SpiffeId>) -> AccessImpact {
+        let [old, new] = &*self.authorizers;
         if caller.is_some_and(|id| id.path().is_empty()) {
             let unknown = "their SPIFFE IDs, which are not recorded";
-            return (self.is_affected.then_some(AccessLoss::Depends), unknown.to_owned());
+            return (
+                new.may_deny_more(old, None).then_some(AccessLoss::Depends),
+                unknown.to_owned(),
+            );
         }
         let path = NormalizedPath::new("");
         let call = AccessRequest {
@@ -83,8 +84,13 @@ impl PortAuthorizers {
             unsaid: UnspecifiedMode::For,
             ..AccessRequest::default()
         };
-        let [before, after] = self.authorizers.each_ref().map(|authorizer| authorizer.predict(&call));
-        (AccessLoss::from_predictions(&before, &after), after.to_string())
+        let (before, after) = (old.predict(&call), new.predict(&call));
+        let loss = AccessLoss::from_predictions(&before, &after, new.may_deny_more(old, Some(&call)));
+        match (loss, &after) {
+            // No policy denies it, but a RequestAuthentication has changed.
+            (Some(AccessLoss::Depends), AccessPrediction::Sure(_)) => (loss, "the user's token".to_owned()),
+            _ => (loss, after.to_string()),
+        }
     }
 }
 
@@ -148,7 +154,6 @@ impl ChangePreview {
         let endpoints = self.local_endpoints(&callee.service, Some(&callee.version));
         for (workload, endpoints) in group_by_workload(endpoints, |one| PolicyWorkload::from_endpoint(one)) {
             let authorizers = Arc::new([&self.before, &self.after].map(|view| Authorizer::compile(view, &workload)));
-            let is_affected = self.affects_workload(&workload);
             for port in self
                 .service_ports(&callee.service)
                 .filter(|port| port.protocol.is_http())
@@ -157,20 +162,18 @@ impl ChangePreview {
                 guarded.push(PortAuthorizers {
                     authorizers: Arc::clone(&authorizers),
                     to: one.and_then(|one| find_application_address(&self.after, one, port.number)),
-                    is_affected,
                 });
             }
         }
         guarded
     }
 
-    fn affects_workload(&self, workload: &PolicyWorkload) -> bool {
-        let has_change =
-            |view: &View| find_workload_objects(view, workload).any(|parsed| self.changed.contains(&parsed.object.id));
-        has_change(&self.before) || has_change(&self.after)
+    fn may_deny_more(&self, workload: &PolicyWorkload) -> bool {
+        let [old, new] = [&self.before, &self.after].map(|view| Authorizer::compile(view, workload));
+        new.may_deny_more(&old, None)
     }
 
-    /// Opaque TCP ports that the change affects. Their callers are unknown, because traffic is not counted by port.
+    /// Opaque TCP ports that the change may close. Their callers are unknown, because traffic is not counted by port.
     fn affected_tcp_ports(&self) -> Vec<pb::CutOff> {
         let mut rows = Vec::new();
         for (name, _) in self.after.services() {
@@ -181,7 +184,7 @@ impl ChangePreview {
                 PolicyWorkload::from_endpoint(one)
             })
             .iter()
-            .any(|(workload, _)| self.affects_workload(workload));
+            .any(|(workload, _)| self.may_deny_more(workload));
             if touched {
                 rows.push(pb::CutOff {
                     service: name.to_string(),
@@ -215,7 +218,7 @@ impl ChangePreview {
 
 #[cfg(test)]
 mod tests {
-    use mesh::model::{CatalogResource, CatalogUpdate, ConfigObject, Cursor, ObjectId, Timestamp};
+    use mesh::model::{CatalogResource, CatalogUpdate, ConfigObject, Cursor, ObjectId, Timestamp, View};
     use serde_json::{Value, json};
 
     use super::*;

@@ -92,10 +92,11 @@ impl AdminHandler {
         }
         if !is_refused && (request.dry_run || (policy != RiskPolicy::Ignore && !commands.is_empty())) {
             reply.risks = self.predict_failures(&preview, &mut result).await?;
-            let denies = result
-                .cut_off
-                .iter()
-                .any(|it| it.requests > 0 && it.verdict != "depends");
+            if request.dry_run || policy == RiskPolicy::Refuse {
+                reply.risks.extend(preview.list_unrecorded_risks(&state, context.now()));
+            }
+            // The callers of a TCP port are not counted.
+            let denies = result.cut_off.iter().any(|it| it.requests > 0 || it.caller.is_empty());
             reply.check_failed = policy == RiskPolicy::Refuse && (denies || !reply.risks.is_empty());
         }
         // Before the removals, which fail with another error if a concurrent run has made them.

@@ -1,17 +1,23 @@
-//! Finds the routes that a change breaks, and the workloads that it opens to all callers. Deterministic, no I/O.
+//! Finds the routes, fallbacks and egress that a change breaks, and the workloads that it opens to all callers.
+//! Deterministic, no I/O.
 
 use std::collections::BTreeSet;
 
 use mesh::{
-    model::{Labels, ServiceName, View},
-    route::{ClientAttributes, explain_unreachable_host, find_subset},
+    edge::GatewaySelector,
+    model::{EndpointState, Labels, ServiceName, Timestamp, View},
+    route::{
+        ClientAttributes, FailoverPolicies, RouteTarget, explain_unreachable_host, find_subset, list_egress_risks,
+        list_fallbacks,
+    },
     rules::{
         ParsedObject, RouteBackend, RuleHost, Spec, TrafficKind,
-        access::{PolicyAction, PolicyWorkload, find_workload_objects, group_by_workload},
+        access::{Authorizer, PolicyAction, PolicyWorkload, find_workload_objects, group_by_workload},
     },
 };
 
 use super::effects::ChangePreview;
+use crate::store::catalog::CatalogState;
 
 /// A route with a backend that cannot serve requests.
 pub(super) struct BrokenRoute {
@@ -43,6 +49,114 @@ impl ChangePreview {
         texts
     }
 
+    /// Describes what may break in traffic of which the registry has no record: egress, and the clients of ingresses.
+    pub(super) fn list_unrecorded_risks(&self, state: &CatalogState, now: Timestamp) -> BTreeSet<String> {
+        let leases = || state.workloads().map(|(_, record)| &*record.lease);
+        let mut risks = BTreeSet::new();
+        let mut rules = self.changed_objects().map(|it| &it.rule);
+        if rules.any(|it| {
+            matches!(
+                it,
+                Spec::Egress(_) | Spec::Sidecar(_) | Spec::Outside(_) | Spec::Destinations(_)
+            )
+        }) {
+            let workloads = leases().map(|it| (&it.namespace, &it.labels));
+            risks.extend(list_egress_risks(&self.before, &self.after, workloads, now));
+        }
+        for lease in leases() {
+            let Some(selector) = lease.ingress_selector() else {
+                continue;
+            };
+            let gateway = match &selector {
+                GatewaySelector::Gateway(_, name) => Some(&**name),
+                GatewaySelector::Istio { .. } => None,
+            };
+            let workload = PolicyWorkload {
+                namespace: lease.namespace.clone(),
+                labels: lease.labels.clone(),
+                mesh: vec![lease.identity.trust_domain()],
+            };
+            let [old, new] = [&self.before, &self.after]
+                .map(|view| Authorizer::compile_for_ingress(view, &workload, gateway).unwrap_or_default());
+            if new.may_deny_more(&old, None) {
+                let name = format!("{}/{}", lease.namespace, lease.service_account);
+                risks.insert(format!(
+                    "the ingress {name} may deny requests that it allows now; its clients are not recorded"
+                ));
+            }
+        }
+        risks
+    }
+
+    /// Checks the services that have a fallback or an excluded region, and their subsets that routes lead to.
+    fn list_lost_failovers(&self) -> Vec<BrokenRoute> {
+        if !self
+            .changed_objects()
+            .any(|it| matches!(it.rule, Spec::Failover(_) | Spec::Destinations(_)))
+        {
+            return Vec::new();
+        }
+        let backends = self.after.objects().flat_map(|it| list_backends(it));
+        let mut destinations: BTreeSet<(&ServiceName, Option<&str>)> = backends
+            .filter_map(|(_, it)| Some((it.to.host.service()?, it.to.subset.as_deref())))
+            .collect();
+        destinations.extend(self.before.services().map(|(name, _)| (name, None)));
+        let mut broken = Vec::new();
+        for (name, subset) in destinations {
+            let [old, new] = [&self.before, &self.after].map(|view| FailoverPolicies::for_service(view, name));
+            if old.fallback().is_empty() && !new.has_exclusions() {
+                continue;
+            }
+            let Some((service, _)) = self.before.service(name) else {
+                continue;
+            };
+            for port in &service.ports {
+                broken.extend(self.find_lost_failover(&RouteTarget {
+                    service: name.clone(),
+                    port: port.number,
+                    protocol: port.protocol,
+                    region: None,
+                    subset: subset.map(Into::into),
+                    routed_from: None,
+                }));
+            }
+        }
+        broken
+    }
+
+    fn find_lost_failover(&self, target: &RouteTarget) -> Option<BrokenRoute> {
+        let client = ClientAttributes {
+            namespace: Some(target.service.namespace().clone()),
+            labels: Labels::default(),
+        };
+        let [(was_served, mut counted_as), (is_served, fallbacks)] = [&self.before, &self.after].map(|view| {
+            let usable = list_fallbacks(view, target, &client)
+                .into_iter()
+                .filter(|it| can_serve(view, it, &client));
+            let usable: BTreeSet<ServiceName> = usable.map(|it| it.service).collect();
+            (can_serve(view, target, &client), usable)
+        });
+        if !fallbacks.is_empty() || counted_as.is_empty() && (is_served || !was_served) {
+            return None;
+        }
+        let effect = if is_served {
+            // Clients also fall back from ready endpoints that they have ejected.
+            "loses its last usable fallback, which may be serving its requests"
+        } else {
+            counted_as.insert(target.service.clone());
+            "is left without a usable endpoint or fallback, so its requests fail"
+        };
+        let subset = target
+            .subset
+            .as_ref()
+            .map(|it| format!("subset {it} of "))
+            .unwrap_or_default();
+        Some(BrokenRoute {
+            text: format!("{subset}{} {effect}", target.service),
+            counted_as: target.protocol.is_http().then_some(counted_as),
+        })
+    }
+
     /// Finds a name without workloads that only this earlier object led to running services.
     fn find_lost_name(&self, earlier: &ParsedObject) -> Option<BrokenRoute> {
         let is_served = |host: &RuleHost| {
@@ -65,6 +179,7 @@ impl ChangePreview {
     pub(super) fn list_broken_routes(&self) -> Vec<BrokenRoute> {
         let replaced = self.changed.iter().filter_map(|id| self.before.object(id));
         let mut broken = Vec::from_iter(replaced.filter_map(|it| self.find_lost_name(it)));
+        broken.extend(self.list_lost_failovers());
         for parsed in self.after.objects() {
             let id = &parsed.object.id;
             for (traffic, problem) in list_backend_problems(&self.after, parsed) {
@@ -91,6 +206,26 @@ impl ChangePreview {
         }
         broken
     }
+}
+
+/// Whether the target has a serving endpoint in a region that its FailoverPolicies allow.
+fn can_serve(view: &View, target: &RouteTarget, client: &ClientAttributes) -> bool {
+    let Some((_, entry)) = view.service(&target.service) else {
+        return false;
+    };
+    let subset = target
+        .subset
+        .as_deref()
+        .map(|name| find_subset(entry, view, &target.service, client, name));
+    let services = target.routed_from.iter().chain([&target.service]);
+    let policies: Vec<_> = services.map(|it| FailoverPolicies::for_service(view, it)).collect();
+    entry.endpoints.values().any(|endpoint| {
+        matches!(endpoint.state, EndpointState::Ready | EndpointState::Serving)
+            && subset.is_none_or(|found| found.is_some_and(|it| endpoint.is_in_subset(&it.labels)))
+            && policies
+                .iter()
+                .all(|it| it.excluded_by(&endpoint.locality.region).is_none())
+    })
 }
 
 fn is_allow(parsed: &ParsedObject) -> bool {
