@@ -25,6 +25,7 @@ mod grpc_web;
 mod health;
 mod listeners;
 mod maintenance;
+mod picker;
 mod proxy_protocol;
 mod public_endpoint;
 mod request;

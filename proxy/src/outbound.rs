@@ -18,7 +18,7 @@ pub(crate) mod routing;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod upstream;
+pub(crate) mod upstream;
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},

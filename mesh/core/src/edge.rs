@@ -33,7 +33,7 @@ pub use public::{
     parse_domain_name,
 };
 pub use review::{GatewayReviewer, INGRESS_WARNING_PREFIX};
-pub use rule::EdgeRule;
+pub use rule::{EdgeRule, PoolBackend};
 pub use status::{ClusterFacts, GatewayStatus, ListenerSetStatus, ListenerStatus, PolicyStatus, RouteParentStatus};
 
 pub use crate::rules::gateway::{

@@ -24,6 +24,8 @@ pub(crate) mod testing;
 pub mod unreadable;
 
 pub use field::{SpecField, parse_go_duration};
+#[doc(hidden)]
+pub use gateway_api::inference_pool::InferencePoolSpec;
 pub use isthmus::drill;
 pub use isthmus::drill_effect;
 pub use isthmus::egress::{EgressAllowRule, EgressPolicySpec};

@@ -1,4 +1,4 @@
-//! A client's request body: limited in size, and read ahead only if an external authorization provider asks for it.
+//! A client's request body: limited in size, and read ahead only for external authorization or an endpoint picker.
 
 use std::{
     future::poll_fn,
@@ -55,6 +55,13 @@ impl<B: ReadBody> LimitedBody<B> {
 
     pub(super) fn is_too_large(&self) -> bool {
         self.received > self.bytes_max
+    }
+
+    /// Replaces what [`Self::buffer`] has read.
+    pub(super) fn replace_buffered(&mut self, data: Bytes) {
+        if let Some(buffered) = &mut self.buffered {
+            buffered.data = data;
+        }
     }
 
     /// Reads the whole body and returns it, leaving it to be read again.

@@ -13,6 +13,7 @@ use mesh::{
     edge::{EdgeRule, GATEWAY_NAME_LABEL},
     identity::SpiffeId,
     model::{Labels, Namespace, Protocol, View},
+    ops::LogThrottle,
     route::RouteTarget,
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
     traffic::Reason,
@@ -74,6 +75,8 @@ pub(crate) struct EdgeFilter {
     applied: Mutex<View>,
     body_memory: BodyMemory,
     bodies_refused: Counter,
+    pub(super) picker_failures: Counter,
+    pub(super) picker_log: LogThrottle,
 }
 
 impl EdgeFilter {
@@ -113,6 +116,12 @@ impl EdgeFilter {
             gateway: gateway.map(str::to_owned),
             applied: Mutex::default(),
             body_memory: BodyMemory::new(BUFFERED_BYTES_MAX),
+            picker_failures: metrics.counter(
+                "isthmus_ingress_picker_failures_total",
+                "requests for which an InferencePool's picker failed or named no usable endpoint",
+                &[],
+            ),
+            picker_log: LogThrottle::new(Duration::from_secs(1), 1),
             bodies_refused: metrics.counter(
                 "isthmus_ingress_body_buffer_refused_total",
                 "requests refused because their client had used its share of the memory for forwardBody",
@@ -235,7 +244,7 @@ impl EdgeFilter {
     }
 
     /// Reads a whole body, for a provider to see. A larger one is refused, or a client could hide data behind the limit.
-    async fn read_body(
+    pub(super) async fn read_body(
         &self,
         origin: &ConnectionAttributes,
         bytes_max: u32,
@@ -300,21 +309,33 @@ async fn ask_service(
 ) -> Result<ExtAuthzDecision, String> {
     let target = target.ok_or("its backend does not exist, or no ReferenceGrant permits it")?;
     let check = request.build_check(options, &format!("{}:{}", target.service, target.port));
-    let mut check = check.map_err(|error| error.to_string())?;
-    check
-        .extensions_mut()
-        .insert(OpaquePortProtocol(match options.protocol {
-            ExtAuthzProtocol::Grpc => Protocol::Grpc,
-            ExtAuthzProtocol::Http => Protocol::Http,
-        }));
-    let mut response = CollectedResponse::new(CHECK_RESPONSE_BYTES_MAX);
-    let sent = tokio::time::timeout(EXTERNAL_AUTH_TIMEOUT, call_service(local, target, check, &mut response)).await;
-    match (sent, &response.head) {
-        (Ok(Ok(())), Some(head)) => {
-            read_check_response(options, head, &response.body, &response.trailers).map_err(|error| error.to_string())
-        }
-        (Ok(Err(OutboundRequestError::Refused(error))), _) => Err(error.to_string()),
-        (Ok(_), _) => Err("its response is incomplete or too large".to_owned()),
-        (Err(_), _) => Err("timed out".to_owned()),
+    let check = check.map_err(|error| error.to_string())?;
+    let protocol = match options.protocol {
+        ExtAuthzProtocol::Grpc => Protocol::Grpc,
+        ExtAuthzProtocol::Http => Protocol::Http,
+    };
+    let (bytes_max, timeout) = (CHECK_RESPONSE_BYTES_MAX, EXTERNAL_AUTH_TIMEOUT);
+    let response = call_provider(local, target, protocol, check, bytes_max, timeout).await?;
+    let head = response.head.as_ref().ok_or("no response")?;
+    read_check_response(options, head, &response.body, &response.trailers).map_err(|error| error.to_string())
+}
+
+/// Returns the whole response. `protocol` applies if the port declares none.
+pub(super) async fn call_provider(
+    local: &OutboundWorker,
+    target: &RouteTarget,
+    protocol: Protocol,
+    mut request: http::Request<Bytes>,
+    bytes_max: usize,
+    timeout: Duration,
+) -> Result<CollectedResponse, String> {
+    request.extensions_mut().insert(OpaquePortProtocol(protocol));
+    let mut response = CollectedResponse::new(bytes_max);
+    let sent = tokio::time::timeout(timeout, Box::pin(call_service(local, target, request, &mut response))).await;
+    match sent {
+        Ok(Ok(())) => Ok(response),
+        Ok(Err(OutboundRequestError::Refused(error))) => Err(error.to_string()),
+        Ok(Err(_)) => Err("its response is incomplete or too large".to_owned()),
+        Err(_) => Err("timed out".to_owned()),
     }
 }

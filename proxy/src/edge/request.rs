@@ -27,9 +27,10 @@ use self::response::{ProviderBody, PublicResponder};
 use super::{
     body::LimitedBody,
     connection::EdgeConnection,
-    filter::{EdgeError, check_declared_length, describe_origin},
+    filter::{EdgeError, EdgeFilter, check_declared_length, describe_origin},
     forwarded::{ForwardingHeaders, record_ingress_pass},
     grpc_web::{GrpcWebBody, GrpcWebEncoding},
+    picker::pick_endpoints,
     state::EdgeState,
 };
 use crate::{
@@ -221,6 +222,10 @@ impl EdgeHandler {
         if rule.external_auth().is_some() && !is_preflight {
             context.set_rule(&rule.entry);
             Box::pin(filter.apply_external_auth(&self.local, rule, &origin(), call, body, respond)).await?;
+        }
+        if rule.has_pools() && !is_preflight {
+            let own: (&EdgeFilter, &OutboundWorker) = (filter, &self.local);
+            Box::pin(pick_endpoints(own, rule, origin(), call, body, respond, context)).await?;
         }
         if call.upgrade.is_some() {
             call.head.headers.remove(UPGRADE);

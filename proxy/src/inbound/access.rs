@@ -5,6 +5,7 @@
 mod changes;
 mod check;
 mod ext_authz;
+mod ext_proc;
 mod ingress;
 mod provider;
 mod query;
@@ -50,6 +51,7 @@ use self::{
 pub(crate) use self::{
     changes::{ResponseEdits, apply_response_headers},
     check::{CheckedRequest, ExtAuthzDecision, RESPONSE_BYTES_MAX as CHECK_RESPONSE_BYTES_MAX, read_check_response},
+    ext_proc::{ProcessorReply, build_process_call},
     refused::DenialResponse,
 };
 use super::{InboundConfig, InboundDeps, capacity::OverloadError};

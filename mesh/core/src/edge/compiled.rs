@@ -79,7 +79,9 @@ impl CompiledGateway {
             match &parsed.rule {
                 Spec::Routes(routes) if routes.is_delegate => affects_all = true,
                 Spec::Routes(routes) if routes.gateways.is_some() => _ = stale.insert(parsed.object.id.clone()),
-                Spec::ReferenceGrant(_) | Spec::NamespaceLabels(_) | Spec::Outside(_) => affects_all = true,
+                Spec::ReferenceGrant(_) | Spec::NamespaceLabels(_) | Spec::Outside(_) | Spec::InferencePool(_) => {
+                    affects_all = true
+                }
                 Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => affects_all = true,
                 Spec::Gateway(_)
                 | Spec::IstioGateway(_)

@@ -6,7 +6,7 @@ use super::condition::Problem;
 use crate::{
     model::{Namespace, ObjectId, ServiceName},
     rules::{
-        RouteDestination, Spec,
+        InferencePoolSpec, RouteDestination, Spec,
         gateway::{NAMESPACE_NAME_LABEL, NamespaceFilter, NamespacedName, ObjectReference},
     },
     view::View,
@@ -63,8 +63,18 @@ pub(super) fn resolve_backend<'a>(
 ) -> Result<&'a ServiceName, Problem> {
     let unsupported = || Problem::new("InvalidKind", format!("{} is not a Service or ServiceImport", to.host));
     let service = to.host.service().ok_or_else(unsupported)?;
-    check_grant(view, route, "Service", service.namespace(), service.name())?;
+    let (kind, name) = match view.backend_pool(to).and(InferencePoolSpec::name_for(service)) {
+        Some(pool) => (InferencePoolSpec::KIND, pool),
+        None => ("Service", service.name()),
+    };
+    check_grant(view, route, kind, service.namespace(), name)?;
     Ok(service)
+}
+
+/// Iterates over a backend's service and, for an InferencePool, that of its endpoint picker.
+pub(super) fn with_picker<'a>(view: &'a View, service: &'a ServiceName) -> impl Iterator<Item = &'a ServiceName> {
+    let picker = view.inference_pool(service).and_then(|pool| pool.picker.host.service());
+    std::iter::once(service).chain(picker)
 }
 
 /// Returns the Secret that `from` may use. `invalid` is the reason to report for another kind.

@@ -6,13 +6,14 @@ use super::{
     attach::attach_route,
     frontend::{AttachPoint, Frontend, GatewaySelector},
     hostname::table_key,
-    references::resolve_backend,
+    references::{resolve_backend, with_picker},
 };
 use crate::{
     model::{ObjectId, ServiceName},
-    route::{ClientAttributes, IngressCompiler, RouteEntry, RouteTarget, merge_delegated_rules},
+    route::{ClientAttributes, Destination, IngressCompiler, RouteEntry, RouteTarget, merge_delegated_rules},
     rules::{
-        ParsedObject, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet, StringMatcher, TrafficKind,
+        InferencePoolSpec, ParsedObject, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet,
+        StringMatcher, TrafficKind,
         gateway::{ExternalAuthFilter, ListenerProtocol, NamespacedName},
     },
     view::View,
@@ -21,6 +22,16 @@ use crate::{
 /// Greater is more specific: the path, a method, and the numbers of header and query matches.
 type MatchRank = ((u8, usize), bool, usize, usize);
 
+/// An InferencePool among a rule's backends.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PoolBackend {
+    pub spec: Arc<InferencePoolSpec>,
+    /// `None` if its service or port does not exist.
+    pub picker: Option<RouteTarget>,
+}
+
 /// A rule of an attached route.
 #[derive(Debug)]
 pub struct EdgeRule {
@@ -28,6 +39,7 @@ pub struct EdgeRule {
     /// ReferenceGrant permits has no target.
     pub entry: RouteEntry,
     auth_target: Option<Box<RouteTarget>>,
+    pools: Box<[PoolBackend]>,
     source: Arc<ParsedObject>,
     rank: MatchRank,
 }
@@ -53,6 +65,22 @@ impl EdgeRule {
     #[must_use]
     pub fn external_auth(&self) -> Option<(&ExternalAuthFilter, Option<&RouteTarget>)> {
         Some((self.entry.rule.external_auth.as_deref()?, self.auth_target.as_deref()))
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_pools(&self) -> bool {
+        !self.pools.is_empty()
+    }
+
+    /// Returns the backend that `draw` picks, if it is an InferencePool.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pick_pool(&self, draw: f64) -> Option<(&PoolBackend, &RouteTarget)> {
+        let (_, Some(Destination::Service(target))) = self.entry.pick_destination(draw)? else {
+            return None;
+        };
+        Some((self.pools.iter().find(|it| it.spec.service == target.service)?, target))
     }
 
     /// The lowest wins. Rules that are equal in this keep the order in which they are written.
@@ -116,7 +144,8 @@ pub(super) fn compile_route(
         }
     }
     let destinations = written.iter().flat_map(|rule| list_destinations(rule));
-    let services: BTreeSet<_> = destinations.filter_map(|to| compiler.permit(to)).collect();
+    let permitted = destinations.filter_map(|to| compiler.permit(to));
+    let services: BTreeSet<_> = permitted.flat_map(|it| with_picker(view, it)).collect();
     (!placements.is_empty()).then(|| CompiledRoute {
         placements: placements.into(),
         services: services.into_iter().cloned().collect(),
@@ -215,8 +244,20 @@ impl RouteCompiler<'_> {
         };
         let auth_target = rule.external_auth.as_ref().and_then(|it| compiler.resolve(&it.backend));
         let entries = compiler.compile(&self.parsed.object.id, rule, matches).into_iter();
+        // A picker is in its pool's namespace, so it needs no grant of its own.
+        let unchecked = IngressCompiler {
+            is_permitted: &|_| true,
+            ..compiler
+        };
+        let pools = rule.action.backends().iter().filter_map(|backend| {
+            let spec = Arc::clone(self.view.backend_pool(&backend.to)?);
+            let picker = unchecked.resolve(&spec.picker);
+            Some(PoolBackend { spec, picker })
+        });
+        let pools: Box<[_]> = pools.collect();
         let build = |entry| EdgeRule {
             entry,
+            pools: pools.clone(),
             auth_target: auth_target.clone().map(Box::new),
             source: Arc::clone(self.parsed),
             rank,

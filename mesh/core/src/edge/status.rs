@@ -9,7 +9,7 @@ use super::{
     condition::{ACCEPTED, PROGRAMMED, Problem, RESOLVED_REFS, StatusCondition},
     frontend::{Frontend, GatewaySelector, ListenerReport, ParentKey},
     listener::{EdgePort, PortProtocol},
-    references::resolve_backend,
+    references::{resolve_backend, with_picker},
     rule::list_route_destinations,
 };
 use crate::{
@@ -141,7 +141,8 @@ impl GatewayStatus {
             }
             if !tables.is_empty() {
                 let permitted = list_route_destinations(routes).filter_map(|to| resolve_backend(view, id, to).ok());
-                self.backends.extend(permitted.cloned());
+                self.backends
+                    .extend(permitted.flat_map(|it| with_picker(view, it)).cloned());
             }
             for table in tables {
                 *attached.entry(table).or_default() += 1;

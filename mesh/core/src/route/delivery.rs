@@ -124,6 +124,7 @@ fn find_recipients(parsed: &ParsedObject) -> Vec<Recipients> {
         | Spec::ListenerSet(_)
         | Spec::ReferenceGrant(_)
         | Spec::BackendTls(_)
+        | Spec::InferencePool(_)
         | Spec::CaCertificates(_)
         | Spec::NamespaceLabels(_) => Vec::new(),
         Spec::Routes(routes) if routes.is_indirect() || !routes.entry_parents.is_empty() => all,

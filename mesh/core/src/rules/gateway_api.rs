@@ -6,6 +6,7 @@ mod filters;
 pub(super) mod gateway;
 pub(super) mod grpc_route;
 pub(super) mod http_route;
+pub(super) mod inference_pool;
 pub(super) mod references;
 mod route;
 

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    DestinationRuleSpec, EgressPolicySpec, FailoverPolicySpec, RecordSpec, RolloutSpec, RouteSet, RuleHost,
-    ServiceEntrySpec, ServiceSelectorSpec, SidecarSpec, SloSpec, WorkloadEntrySpec,
+    DestinationRuleSpec, EgressPolicySpec, FailoverPolicySpec, InferencePoolSpec, RecordSpec, RolloutSpec, RouteSet,
+    RuleHost, ServiceEntrySpec, ServiceSelectorSpec, SidecarSpec, SloSpec, WorkloadEntrySpec,
     access::{
         AuthorizationPolicySpec, ExtAuthzProvider, PeerAuthenticationSpec, RateLimitDomain, RateLimitFilter,
         RequestAuthenticationSpec, RequestLimitSpec, RequestPrioritySpec, SameMeshSpec,
@@ -84,6 +84,8 @@ pub enum Spec {
     NamespaceLabels(Labels),
     /// No effect: the kind is unsupported, or the object is unreadable and not security-relevant.
     Nothing,
+    #[doc(hidden)]
+    InferencePool(Arc<InferencePoolSpec>),
 }
 
 impl Spec {
@@ -217,6 +219,7 @@ impl Spec {
             | Self::ListenerSet(_)
             | Self::ReferenceGrant(_)
             | Self::BackendTls(_)
+            | Self::InferencePool(_)
             | Self::CaCertificates(_)
             | Self::NamespaceLabels(_)
             | Self::Nothing => return None,

@@ -5,10 +5,29 @@ use std::sync::Arc;
 use super::{View, scope::keep_in_scope};
 use crate::{
     model::{ClusterId, Namespace, ServiceName},
-    rules::{ParsedObject, ServiceSelectorSpec, Spec},
+    rules::{InferencePoolSpec, ParsedObject, RouteDestination, ServiceSelectorSpec, Spec},
 };
 
 impl View {
+    /// Looks up the InferencePool whose members are this service's endpoints.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inference_pool(&self, service: &ServiceName) -> Option<&Arc<InferencePoolSpec>> {
+        let name = InferencePoolSpec::name_for(service)?;
+        match &self
+            .local_object(InferencePoolSpec::KIND, service.namespace(), name)?
+            .rule
+        {
+            Spec::InferencePool(pool) => Some(pool),
+            _ => None,
+        }
+    }
+
+    /// Looks up the InferencePool that a route's backend names. A reference to a Service has a port.
+    pub(crate) fn backend_pool(&self, to: &RouteDestination) -> Option<&Arc<InferencePoolSpec>> {
+        self.inference_pool(to.host.service().filter(|_| to.port.is_none())?)
+    }
+
     /// Looks up the Kubernetes Service of this name in `cluster`, whether or not it is in the mesh.
     #[must_use]
     pub fn kubernetes_service(&self, name: &ServiceName, cluster: &ClusterId) -> Option<&ServiceSelectorSpec> {

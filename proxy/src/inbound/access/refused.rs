@@ -75,6 +75,15 @@ impl DenialResponse {
         }
     }
 
+    /// An endpoint picker's own response, such as 429 for a request that it sheds.
+    pub(crate) fn from_picker(status: StatusCode, headers: HeaderMap, text: String) -> Self {
+        Self {
+            headers: headers.into(),
+            has_provider_text: true,
+            ..Self::new(status, 14, Reason::RefusedByProvider, text)
+        }
+    }
+
     /// A provider is missing or failed to respond.
     pub(crate) fn provider_failed(reason: &dyn Display, error: &str) -> Self {
         let text = format!("RBAC: access denied\nisthmus: the provider of {reason} did not decide: {error}\n");

@@ -30,6 +30,8 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct RetryState {
     pub(crate) sequence: AttemptSequence<RouteEndpoint>,
+    /// The choices of an endpoint picker, in order. If there are any, no other endpoint is tried.
+    pub(crate) picked: Box<[Arc<RouteEndpoint>]>,
     /// A bit for each of the first attempts, set if that endpoint had no capacity for the request.
     pub(crate) shed_attempts: u32,
     /// How many of them did not reach an application.
@@ -47,6 +49,12 @@ pub(crate) struct RetryState {
 }
 
 impl RetryState {
+    /// Wraps around, because a refused stream is sent again without counting as an attempt.
+    pub(crate) fn next_picked(&self) -> Option<Arc<RouteEndpoint>> {
+        let at = self.sequence.tried.len().checked_rem(self.picked.len())?;
+        self.picked.get(at).cloned()
+    }
+
     /// Records the response of the endpoint that was tried last.
     pub(crate) fn record_response(&mut self, response: &UpstreamResponse) {
         let knows_spillover = || response.head.headers.contains_key(SPILLOVER);

@@ -271,7 +271,14 @@ impl RouteBuilder {
     ) -> LoadBalancer {
         // Consistent hashing needs all proxies to use the same endpoints.
         let is_hashed = matches!(algorithm, Some(LbAlgorithm::Hash(_)));
-        let limit = if is_hashed { usize::MAX } else { self.endpoints_max };
+        // An endpoint picker may name any member of its pool.
+        let service = query.entry.service.as_ref();
+        let is_pool = service.is_some_and(|it| query.view.inference_pool(&it.name).is_some());
+        let limit = if is_hashed || is_pool {
+            usize::MAX
+        } else {
+            self.endpoints_max
+        };
         let mut endpoints = |candidates| {
             self.limit_candidates(candidates, limit)
                 .map(&mut build_endpoint)

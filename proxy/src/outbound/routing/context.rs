@@ -36,6 +36,8 @@ pub(crate) struct RequestContext {
     /// The name of the matched rule.
     pub(crate) rule: Option<Arc<str>>,
     pub(crate) rule_has_personal_data: bool,
+    /// The random number that picks the rule's backend, if it had to be drawn early.
+    pub(crate) backend_draw: Option<f64>,
     pub(crate) attempts: RetryState,
     /// The client left while the endpoint was silent in the middle of its response.
     pub(crate) is_body_abandoned: bool,

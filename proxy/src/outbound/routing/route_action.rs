@@ -114,7 +114,8 @@ pub(crate) async fn apply_rule<'a>(
     }
     let rule = &*matched.entry.rule;
     // The backend is picked first, because its header changes also apply to the proxy's own errors.
-    let picked = matched.entry.pick_destination(fastrand::f64());
+    let draw = context.backend_draw.take().unwrap_or_else(fastrand::f64);
+    let picked = matched.entry.pick_destination(draw);
     let external = match picked {
         Some((_, Some(Destination::External(to)))) => Some(to),
         _ => None,

@@ -44,6 +44,7 @@ const SERVICE_KINDS: &[&str] = &[
     "GRPCRoute",
     "Gateway",
     "HTTPRoute",
+    "InferencePool",
     "ListenerSet",
     "ReferenceGrant",
     "Rollout",
@@ -174,6 +175,7 @@ impl TenantScope {
             | Spec::Egress(_)
             | Spec::Sidecar(_)
             | Spec::Gateway(_)
+            | Spec::InferencePool(_)
             | Spec::ReferenceGrant(_)
             | Spec::CaCertificates(_)
             | Spec::Nothing => Ok(()),

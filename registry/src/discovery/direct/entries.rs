@@ -43,17 +43,19 @@ pub(crate) fn describe_excess_entries(view: &View, own: &ClusterId) -> Vec<Strin
 
 fn match_entries(view: &View, clusters: &BTreeSet<ClusterId>) -> BTreeMap<DirectSetKey, DeclaredService> {
     let mut entries = BTreeMap::<&Namespace, Vec<&WorkloadEntrySpec>>::new();
-    let mut selectors = Vec::new();
+    let (mut selectors, mut pools) = (Vec::<&ServiceSelectorSpec>::new(), Vec::new());
     for parsed in view.objects() {
         match &parsed.rule {
             _ if Some(parsed.object.id.region()) != view.region() => {}
             Spec::WorkloadEntry(entry) => entries.entry(parsed.object.id.namespace()).or_default().push(entry),
             Spec::Selector(selector) => selectors.push(selector),
+            Spec::InferencePool(pool) => pools.push(ServiceSelectorSpec::for_pool(pool)),
             _ => {}
         }
     }
     let mut sets = BTreeMap::new();
-    for selector in selectors {
+    pools.retain(|pool| selectors.iter().all(|it| it.service != pool.service));
+    for selector in selectors.into_iter().chain(&pools) {
         let candidates = entries.get(selector.service.namespace()).into_iter().flatten();
         for entry in candidates.filter(|entry| entry.labels.has_all(&selector.labels)) {
             let Some(endpoint) = declare_endpoint(entry, selector) else {

@@ -64,6 +64,7 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
             "the provider jaeger"
         }
         Spec::Routes(routes) if routes.rules.iter().any(|rule| tests_claims(rule)) => "a match on a JWT claim",
+        Spec::Routes(_) if mentions("\"inference.networking.k8s.io\"") => "an InferencePool as a backend",
         Spec::Routes(routes) if !routes.entry_parents.is_empty() => "a ServiceEntry as a parent",
         Spec::Routes(routes) => {
             let (hosts, rules) = (routes.parents.iter().map(|it| &it.host), || routes.rules.iter());

@@ -32,6 +32,7 @@ impl IngressCompiler<'_> {
     }
 
     pub(crate) fn resolve(&self, to: &RouteDestination) -> Option<RouteTarget> {
-        find_target(self.view, to, None, self.client).filter(|_| (self.is_permitted)(to))
+        let port = self.view.backend_pool(to).and_then(|pool| pool.ports.first().copied());
+        find_target(self.view, to, port, self.client).filter(|_| (self.is_permitted)(to))
     }
 }

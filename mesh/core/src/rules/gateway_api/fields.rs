@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::HeaderName;
 
+use super::inference_pool::{InferencePoolSpec, derive_pool_service};
 use crate::{
     model::{Namespace, ObjectId, ServiceName},
     rules::{
@@ -47,6 +48,23 @@ pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option
             RuleHost::Service(read_service(field, own)?)
         }
         (MCS_GROUP, "ServiceImport") => RuleHost::Service(read_service(field, own)?),
+        (InferencePoolSpec::GROUP, InferencePoolSpec::KIND) => {
+            // Earlier releases stored any other field, and any name. The pool decides the port.
+            field.mark_all_read();
+            let pool = read_namespaced_name(field, own)?;
+            let host = match derive_pool_service(&pool.name, &pool.namespace) {
+                Ok(service) => RuleHost::Service(service),
+                Err(error) => {
+                    field.get("name").warn(error);
+                    RuleHost::Outside(format!("{kind_text} {}", pool.name).into())
+                }
+            };
+            return Some(RouteDestination {
+                host,
+                port: None,
+                subset: None,
+            });
+        }
         ("networking.istio.io", "Hostname") => {
             // Earlier releases stored any other field.
             field.mark_all_read();

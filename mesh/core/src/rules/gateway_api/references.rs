@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{
     fields::{MCS_GROUP, read_host_pattern, read_reference},
+    inference_pool::InferencePoolSpec,
     route::GROUP,
 };
 use crate::{
@@ -30,7 +31,7 @@ pub(in crate::rules) fn read_reference_grant(spec: &SpecField<'_>) -> ReferenceG
         let name = item.get("name").text().map(Box::from);
         let group = item.get("group").text().unwrap_or_default();
         match (group, item.get("kind").required().text()?) {
-            ("", kind) => Some((Box::from(kind), name)),
+            ("", kind) | (InferencePoolSpec::GROUP, kind @ InferencePoolSpec::KIND) => Some((Box::from(kind), name)),
             (MCS_GROUP, "ServiceImport") => Some((Box::from("Service"), name)),
             _ => None,
         }

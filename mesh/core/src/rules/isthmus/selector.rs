@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 
 use crate::{
     model::{ClusterId, Labels, Protocol, ServiceAccount, ServiceName, TopologyHints, check_direct_address},
-    rules::{ObjectMetadata, SpecField},
+    rules::{InferencePoolSpec, ObjectMetadata, SpecField},
 };
 
 /// Holds a Service's `sessionAffinity`. An annotation, because older proxies cannot read new fields.
@@ -54,6 +54,34 @@ pub struct ServiceSelectorSpec {
 }
 
 impl ServiceSelectorSpec {
+    /// Selects the members of a pool. It admits no account, so it matches only WorkloadEntries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_pool(pool: &InferencePoolSpec) -> Self {
+        let ports = pool.ports.iter().map(|&number| SelectedPort {
+            name: format!("{}-{number}", pool.protocol).into(),
+            number,
+            protocol: pool.protocol,
+            target: TargetPort::Number(number),
+        });
+        Self {
+            service: pool.service.clone(),
+            labels: pool.labels.clone(),
+            accounts: Vec::new(),
+            headless: false,
+            cluster_ips: Box::default(),
+            cluster: None,
+            ports: ports.collect(),
+            has_session_affinity: false,
+            affinity_timeout: None,
+            is_node_local: false,
+            topology_hints: None,
+            has_endpoint_tls: false,
+            is_vacant: false,
+            has_personal_data: false,
+        }
+    }
+
     /// Whether this describes a Kubernetes Service in `cluster`. The selector of a headless Service names no cluster.
     #[must_use]
     pub fn is_service_in(&self, cluster: &ClusterId) -> bool {

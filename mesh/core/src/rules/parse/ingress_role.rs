@@ -28,6 +28,7 @@ impl IngressRole {
             (GROUP, "Gateway") if object["spec"]["gatewayClassName"] == GATEWAY_CLASS => Self::OwnGateway,
             (GROUP, "Gateway" | "ListenerSet" | "ReferenceGrant" | "BackendTLSPolicy")
             | ("networking.istio.io", "Gateway")
+            | ("inference.networking.k8s.io", "InferencePool")
             | ("", "Namespace") => Self::IngressOnly,
             ("", "ConfigMap") if !has_descriptors(&object["data"]) => Self::IngressOnly,
             _ => Self::Other,

@@ -3,10 +3,12 @@
 
 use super::foreign;
 use crate::rules::{
-    ObjectMetadata, RecordSpec, Spec, SpecField,
+    InferencePoolSpec, ObjectMetadata, RecordSpec, Spec, SpecField,
     access::{limit, peer, policy, priority, provider, same_mesh, token},
     gateway::ISTIO_GATEWAY_KIND,
-    gateway_api::{GROUP as GATEWAY_API, connection_route, gateway, grpc_route, http_route, references},
+    gateway_api::{
+        GROUP as GATEWAY_API, connection_route, gateway, grpc_route, http_route, inference_pool, references,
+    },
     isthmus::{drill, drill_effect, egress, failover, objective, oidc, open_slo, records, rollout, selector},
     istio::{destination_rule, service_entry, sidecar, telemetry, virtual_service, workload_entry},
 };
@@ -121,6 +123,8 @@ const DEFINITIONS: &[KindDefinition] = &[
         |_, spec, _| Some(Spec::ReferenceGrant(references::read_reference_grant(spec)))),
     define_kind("BackendTLSPolicy", "btlspolicy", &[GATEWAY_API], PROTECTS,
         |_, spec, meta| Some(Spec::BackendTls(references::read_backend_tls_policy(spec, meta)?.into()))),
+    define_kind(InferencePoolSpec::KIND, "infpool", &[InferencePoolSpec::GROUP], PLAIN,
+        |object, spec, meta| Some(Spec::InferencePool(inference_pool::read_inference_pool(object, spec, meta)?.into()))),
     define_kind("Namespace", "ns", &[""], PLAIN,
         |_, spec, meta| {
             spec.mark_all_read();

@@ -55,6 +55,9 @@ impl ObjectOwner {
             ("networking.istio.io", "WorkloadGroup") => {
                 return skipped("a machine joins with `isthmus token` and `isthmus proxy`");
             }
+            ("inference.networking.x-k8s.io", "InferencePool") => {
+                return skipped("only inference.networking.k8s.io/v1 is supported");
+            }
             ("networking.istio.io", "ProxyConfig") => {
                 return skipped("configure proxies with Helm values or annotations");
             }

@@ -86,7 +86,9 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         respond: &mut impl ResponseWriter,
     ) -> Result<(), OutboundRequestError> {
         let Router { local, route, .. } = self.router;
-        if route.can_spill {
+        if !self.attempts.picked.is_empty() {
+            self.attempts.sequence.max = self.attempts.sequence.max.min(self.attempts.picked.len());
+        } else if route.can_spill {
             self.attempts.offer_spillover(call, self.body.is_end_stream());
             if call.is_grpc {
                 self.body.set_limit(UNREAD_BYTES_MAX);
@@ -95,7 +97,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if local.shared.telemetry.serves_guest() {
             call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
         }
-        let mut next = self.attempts.sequence.first_endpoint(&route.balancer, || call.kind());
+        let mut next = self.attempts.next_picked();
+        next = next.or_else(|| self.attempts.sequence.first_endpoint(&route.balancer, || call.kind()));
         while let Some(mut endpoint) = next {
             if let Some(trace) = &mut self.trace {
                 if let Some(previous) = self.attempts.sequence.tried.last() {
@@ -115,7 +118,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             let Some(retries) = self.on_result(endpoint, result, began)? else {
                 break;
             };
-            next = self.attempts.sequence.next_endpoint(&route.balancer);
+            next = self.attempts.next_picked();
+            next = next.or_else(|| self.attempts.sequence.next_endpoint(&route.balancer));
             if next.is_none() {
                 debug!(
                     service = route.label,
@@ -242,7 +246,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     /// Only the first attempt is hedged.
     fn hedge_delay(&self, call: &ProxyRequest) -> Option<Duration> {
         let state = self.router.route.traffic_policy.as_ref();
-        let state = state.filter(|_| self.attempts.sequence.tried.is_empty())?;
+        let state = state.filter(|_| self.attempts.sequence.tried.is_empty() && self.attempts.picked.is_empty())?;
         state.hedge_delay(call, &self.body)
     }
 

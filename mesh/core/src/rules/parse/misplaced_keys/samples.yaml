@@ -479,6 +479,14 @@ spec:
   targetRefs: [{group: "", kind: Service, name: pay, sectionName: https}]
   validation: {hostname: pay.example, wellKnownCACertificates: System}
 ---
+apiVersion: inference.networking.k8s.io/v1
+kind: InferencePool
+metadata: {name: chat, namespace: shop}
+spec:
+  selector: {matchLabels: {app: chat}}
+  targetPorts: [{number: 8000}]
+  endpointPickerRef: {name: picker, port: {number: 9002}, failureMode: FailOpen}
+---
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop, labels: {team: a}}
