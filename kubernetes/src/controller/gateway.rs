@@ -5,6 +5,7 @@
 mod address;
 mod class;
 mod facts;
+mod pools;
 mod provisioned;
 mod references;
 pub(crate) mod resources;
@@ -32,6 +33,7 @@ use mesh::{
     edge::{GatewayStatus, NamespacedName},
     model::{RegionId, ServiceName},
     ops::MetricsRegistry,
+    rules::InferencePoolSpec,
     runtime::clock,
     subscribe::ViewReader,
 };
@@ -65,6 +67,7 @@ use crate::{
 /// The kinds that are watched only for the ingress.
 pub(super) const INGRESS_KINDS: &KindsByGroup = &[
     ("networking.istio.io", &["Gateway"]),
+    (InferencePoolSpec::GROUP, &[InferencePoolSpec::KIND]),
     (
         GATEWAY_API,
         &[
@@ -203,6 +206,7 @@ impl<'a> GatewayReconciler<'a> {
         let mut backends = self.stored.list_istio_backends();
         backends.extend(statuses.values().flat_map(|status| &status.backends).cloned());
         self.services.follow(&backends);
+        let mut wanted = Vec::from_iter(objects.iter().filter_map(|it| pools::build_pool_service(it, &backends)));
         self.context.backends.send_if_modified(|old| {
             let is_new = *old != backends;
             *old = backends;
@@ -214,7 +218,7 @@ impl<'a> GatewayReconciler<'a> {
         };
         let mut writes = plan_class_writes(class_resource, objects, &self.definitions, &now);
         if self.provisioned.is_synced() {
-            let (mut wanted, mut gateways) = (Vec::new(), BTreeMap::new());
+            let mut gateways = BTreeMap::new();
             for gateway in filter_kind(objects, "Gateway") {
                 let name = ObjectName::from_metadata(&gateway.metadata);
                 if let Some(status) = statuses.remove(&name) {

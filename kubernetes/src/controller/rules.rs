@@ -17,7 +17,10 @@ use kube::{
     core::DynamicObject,
     runtime::{reflector::Store, watcher::Event},
 };
-use mesh::{rules::ObjectKind, runtime::clock};
+use mesh::{
+    rules::{InferencePoolSpec, ObjectKind},
+    runtime::clock,
+};
 use tokio::sync::watch;
 use tracing::info;
 
@@ -189,6 +192,8 @@ fn plan_status_writes(objects: &[ClusterObject<'_>], report: &RegistrySyncReport
     let now = pending_write::now_rfc3339();
     let due = |(source, object): &ClusterObject<'_>| {
         let status = match object::to_registry_object(source, object) {
+            // Its status has no conditions of its own.
+            Some(_) if source.kind == InferencePoolSpec::KIND => None,
             Some((name, rule)) => {
                 let outcome = report.find_outcome(&name, &rule)?;
                 status::build_status_patch(object, outcome, report.states.get(&name).map(AsRef::as_ref), &now)

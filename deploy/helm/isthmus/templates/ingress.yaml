@@ -21,6 +21,7 @@ rules:
       - referencegrants.gateway.networking.k8s.io
       - tcproutes.gateway.networking.k8s.io
       - tlsroutes.gateway.networking.k8s.io
+  - {apiGroups: [inference.networking.k8s.io], resources: [inferencepools], verbs: [list, watch]}
   - {apiGroups: [apps], resources: [deployments], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [services, serviceaccounts], verbs: [get, list, watch, create, patch, delete]}
   # Each ingress gets a Role for the Secrets that its Gateway refers to, and for no others.

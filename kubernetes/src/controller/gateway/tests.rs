@@ -347,3 +347,36 @@ async fn object_of_somebody_else_is_not_taken_over() {
         .await;
     assert_eq!(held["spec"]["ports"][0]["port"], 5432);
 }
+
+#[tokio::test]
+async fn inference_pool_has_a_service_while_a_route_uses_it() {
+    let cluster = TestCluster::start().await;
+    let (server, version) = (&cluster.server, "inference.networking.k8s.io/v1");
+    server.install_crd(version, "InferencePool", "inferencepools");
+    let pool = json!({
+        "apiVersion": version, "kind": "InferencePool", "metadata": {"name": "chat", "namespace": "shop", "uid": "1"},
+        "spec": {
+            "selector": {"matchLabels": {"app": "chat"}}, "targetPorts": [{"number": 8000}],
+            "endpointPickerRef": {"name": "picker", "port": {"number": 9002}},
+        },
+    });
+    server.put("apis/inference.networking.k8s.io/v1", "inferencepools", pool);
+    let backend = json!({"group": InferencePoolSpec::GROUP, "kind": "InferencePool", "name": "chat"});
+    let route = |parent: &str| json!({"parentRefs": [{"name": parent}], "rules": [{"backendRefs": [backend]}]});
+    cluster.put("Gateway", "shop", "public", &build_gateway_spec(CLASS));
+    cluster.put("HTTPRoute", "shop", "chat", &route("public"));
+    let steps = async {
+        let service = server
+            .wait_for("api/v1", "services", "chat-inference", Value::is_object)
+            .await;
+        assert_eq!(service["spec"]["selector"], json!({"app": "chat"}));
+        assert_eq!(service["spec"]["ports"][0]["name"], "http-8000");
+        let backends = Vec::from_iter(cluster.backends.borrow().iter().map(ToString::to_string));
+        assert_eq!(backends, ["chat-inference.shop", "picker.shop"]);
+        cluster.put("HTTPRoute", "shop", "chat", &route("theirs"));
+        server
+            .wait_for("api/v1", "services", "chat-inference", Value::is_null)
+            .await;
+    };
+    Box::pin(cluster.run(IngressServiceType::LoadBalancer, steps)).await;
+}
