@@ -26,6 +26,7 @@ class Request:
     method: str = "GET"
     dial: Dialer = dial_captured
     tls: ssl.SSLContext | None = None
+    body: bytes | None = None
 
     def send(self) -> tuple[http.client.HTTPResponse, bytes]:
         url = urlsplit(self.url)
@@ -34,7 +35,7 @@ class Request:
             connection.sock = self.dial(url.hostname, url.port or (443 if self.tls else 80))
             if self.tls:
                 connection.sock = self.tls.wrap_socket(connection.sock, server_hostname=url.hostname)
-            connection.request(self.method, url.path or "/", headers=self.headers)
+            connection.request(self.method, url.path or "/", self.body, headers=self.headers)
             response = connection.getresponse()
             return response, response.read()
 
