@@ -11,7 +11,7 @@ mod spiffe;
 
 use std::{fmt, net::IpAddr};
 
-use mesh::{identity::system, model::ServiceAccount, rules::personal_data};
+use mesh::{identity::system, rules::personal_data};
 use serde_json::Value;
 use thiserror::Error;
 
@@ -87,7 +87,7 @@ pub enum InjectionOutcome {
     Injected(InjectionPatch),
     /// The pod is left unchanged.
     Skipped(SkipReason),
-    /// A label, an annotation or the service account is invalid, and guessing could do harm.
+    /// A label or an annotation is invalid, and guessing could do harm.
     Refused(InjectAnnotationError),
 }
 
@@ -136,7 +136,7 @@ impl fmt::Display for SkipReason {
     }
 }
 
-/// An invalid injection label or annotation, or an unusable service account.
+/// An invalid injection label or annotation.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{key}: {value:?} is not valid; {remedy}")]
 pub struct InjectAnnotationError {
@@ -188,25 +188,10 @@ pub fn inject_sidecar(pod: &Value, namespace: &str, mesh: &InjectionConfig) -> I
             .flatten()
             .map_or(InjectionOutcome::Skipped(reason), InjectionOutcome::Injected);
     }
-    match check_service_account(pod).and_then(|()| InjectOptions::from_annotations(pod, &mesh.resources)) {
+    match InjectOptions::from_annotations(pod, &mesh.resources) {
         Ok(options) => InjectionOutcome::Injected(build_patch(pod, &options, mesh)),
         Err(error) => InjectionOutcome::Refused(error),
     }
-}
-
-/// Kubernetes allows dots and longer names than a mesh identity does, and the sidecar of such a pod could never start.
-/// Other text, such as a placeholder in a template, is left to Kubernetes.
-fn check_service_account(pod: &Value) -> Result<(), InjectAnnotationError> {
-    let name = pod["spec"]["serviceAccountName"].as_str().unwrap_or_default();
-    let is_name_byte = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
-    if name.is_empty() || !name.bytes().all(is_name_byte) || ServiceAccount::parse(name).is_ok() {
-        return Ok(());
-    }
-    Err(InjectAnnotationError {
-        key: "spec.serviceAccountName",
-        value: name.to_owned(),
-        remedy: "a pod with a sidecar needs a name without dots, of at most 63 characters",
-    })
 }
 
 pub(crate) fn find_skip_reason(pod: &Value, namespace: &str) -> Option<SkipReason> {

@@ -85,7 +85,7 @@ pub(super) fn create_work_dir(region: &LocalRegion, name: &str) -> CliResult<tem
             let _ = fs::remove_dir_all(entry.path());
         }
     }
-    let name = format!("{}-{name}-{}", region.name, std::process::id());
+    let name = format!("{}-{name}-{}", region.name, std::process::id()).replace('.', "-");
     // Truncate at the front, because the PID at the end makes the name unique.
     let name = name[name.len().saturating_sub(ID_BYTES_MAX)..].trim_start_matches('-');
     Ok(tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in(all)?)

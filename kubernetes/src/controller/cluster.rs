@@ -9,10 +9,11 @@ use std::{
 use mesh::model::TopologyHints;
 use mesh::{
     identity::system,
-    model::{ClusterId, ServiceName},
+    model::{ClusterId, ServiceAccount, ServiceName},
     rules::{
         AFFINITY_SECONDS_ANNOTATION, API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION,
-        NO_BACKENDS_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION, TargetPort, personal_data,
+        NO_BACKENDS_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION, ServiceSelectorSpec, TargetPort,
+        personal_data,
     },
 };
 use serde_json::{Value, json};
@@ -77,15 +78,18 @@ impl ServiceSelectors {
         for name in names {
             let key = RegistryObjectKey::new(SELECTOR, &name.namespace, &name.name);
             let until = self.retained_until.remove(&name).unwrap_or(now + ACCOUNT_RETENTION);
-            let last = objects.get(&key).map(|object| &object["spec"]["accounts"]);
-            let last = last.filter(|accounts| now < until && accounts.get(0).is_some());
+            let last = objects
+                .get(&key)
+                .map(Arc::as_ref)
+                .map(ServiceSelectorSpec::read_accounts);
+            let last = last.filter(|accounts| now < until && !accounts.is_empty());
             let object = index.service(&name).and_then(|service| {
                 let accounts = list_accounts(index, service);
                 let retained = last.filter(|_| accounts.is_empty());
                 if retained.is_some() {
                     self.retained_until.insert(name.clone(), until);
                 }
-                let accounts = retained.cloned().unwrap_or_else(|| json!(accounts));
+                let accounts = retained.as_ref().map_or(accounts, |last| last.iter().collect());
                 build_selector_object(index, service, cluster, accounts, retained.is_some())
             });
             if objects.get(&key).map(Arc::as_ref) != object.as_ref() {
@@ -101,14 +105,14 @@ impl ServiceSelectors {
 }
 
 /// A selected pod's account is allowed before any slice lists the pod, so that it registers as soon as one does.
-fn list_accounts<'a>(index: &'a DiscoveryIndex, service: &'a ServiceInfo) -> BTreeSet<&'a str> {
+fn list_accounts<'a>(index: &'a DiscoveryIndex, service: &'a ServiceInfo) -> BTreeSet<&'a ServiceAccount> {
     let listed = index
         .endpoints(&service.name)
         .into_iter()
         .filter_map(|endpoint| endpoint.pod);
     let listed = listed.filter(|pod| pod.name.namespace == service.name.namespace);
     let accounts = index.selected_accounts(service).chain(listed.map(|pod| &pod.account));
-    accounts.map(|account| account.as_str()).collect()
+    accounts.collect()
 }
 
 /// Returns `None` for a Service that is outside the mesh, has no TCP port, or has no selector, endpoint or account.
@@ -116,7 +120,7 @@ fn build_selector_object(
     index: &DiscoveryIndex,
     service: &ServiceInfo,
     cluster: &ClusterId,
-    accounts: Value,
+    accounts: BTreeSet<&ServiceAccount>,
     are_retained: bool,
 ) -> Option<Value> {
     let (namespace, name) = (&*service.name.namespace, &*service.name.name);
@@ -133,6 +137,7 @@ fn build_selector_object(
     if is_vacant && !are_retained {
         return None;
     }
+    let (accounts, long): (Vec<&ServiceAccount>, Vec<_>) = accounts.into_iter().partition(|account| account.is_label());
     let ports: Vec<_> = service.ports.iter().map(port_to_json).collect();
     let mut object = json!({
         "apiVersion": API_VERSION,
@@ -140,6 +145,10 @@ fn build_selector_object(
         "metadata": {"name": name, "namespace": namespace, "labels": {MANAGED_BY.0: MANAGED_BY.1}},
         "spec": {"selector": selector, "accounts": accounts, "ports": ports},
     });
+    if !long.is_empty() {
+        let names: Vec<_> = long.into_iter().map(ServiceAccount::as_str).collect();
+        object["metadata"]["annotations"][ServiceSelectorSpec::ACCOUNTS_ANNOTATION] = names.join(",").into();
+    }
     if service.is_headless {
         object["spec"]["headless"] = true.into();
     } else if !service.cluster_ips.is_empty() {
@@ -280,6 +289,23 @@ mod tests {
         let spec = &objects[0]["spec"];
         assert_eq!((&spec["headless"], &spec["accounts"]), (&json!(true), &json!([])));
         assert!(spec.get("clusterIPs").is_none());
+    }
+
+    #[test]
+    fn long_accounts_are_listed_where_older_proxies_do_not_read() {
+        let mut index = DiscoveryIndex::synced();
+        index.put_service(build_pay_service());
+        let accounts = ["pay", "pay.v2", "pay.v3"];
+        for account in accounts {
+            index.put_pod(build_pod(account, "pay", account));
+        }
+        let objects = generate_objects(&index);
+        assert_eq!(objects[0]["spec"]["accounts"], json!(["pay"]));
+        let Some((_, mesh::rules::Spec::Selector(spec))) = mesh::rules::parse_object(&objects[0]).0 else {
+            panic!("{objects:?} has no valid ServiceSelector")
+        };
+        assert_eq!(json!(spec.accounts), json!(accounts));
+        assert_eq!(ServiceSelectorSpec::read_accounts(&objects[0]), spec.accounts);
     }
 
     #[test]

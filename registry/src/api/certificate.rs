@@ -28,7 +28,12 @@ use crate::{
         pods::{PodAuthError, PodIdentity, is_pod_token},
     },
     node::context::{ApiResult, NodeContext},
-    store::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenDigest, TokenGrant},
+    store::{
+        catalog::{
+            CatalogCommand, CatalogState, CommandRejection, CommandReply, LONG_ACCOUNTS_LEVEL, TokenDigest, TokenGrant,
+        },
+        raft::propose::ProposeError,
+    },
 };
 
 /// Far more than a CSR with one key needs.
@@ -166,6 +171,11 @@ impl CertificateApi {
                 .trust_domain
                 .workload_id(&holder.namespace, &holder.service_account);
             return Ok((id, None));
+        }
+        // Other proofs of such an account cannot be stored below this level.
+        let (needs, level) = (LONG_ACCOUNTS_LEVEL, self.0.replica.state().level());
+        if level < needs && !holder.service_account.is_label() {
+            return Err(ProposeError::Level { needs, level }.into());
         }
         let id = attest::approve_identity(AttestationProof::Token(&holder.grant()), &self.0.trust_domain)?.id;
         match system::parse_system_role(&id) {

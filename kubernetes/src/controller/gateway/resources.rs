@@ -354,7 +354,10 @@ mod tests {
         let long = "a".repeat(60);
         let names = ["a-b", "a.b", "1st", &long, &format!("{long}b")].map(derive_resource_name);
         for name in &names {
-            assert!(ServiceAccount::parse(name).is_ok() && !name.starts_with('1'), "{name}");
+            assert!(
+                ServiceAccount::parse(name).unwrap().is_label() && !name.starts_with('1'),
+                "{name}"
+            );
         }
         assert_eq!(BTreeSet::from(names).len(), 5);
     }

@@ -148,17 +148,12 @@ fn a_variable_in_a_probes_path_is_not_expanded() {
 }
 
 #[test]
-fn a_service_account_that_can_have_no_identity_is_refused() {
+fn pod_of_any_service_account_is_injected() {
     let long = "a".repeat(64);
-    for (name, is_refused) in [
-        ("pay.v2", true),
-        (long.as_str(), true),
-        ("pay", false),
-        ("${NAME}", false),
-    ] {
+    for name in ["pay.v2", long.as_str(), "${NAME}"] {
         let mut pod = build_probed_pod();
         pod["spec"]["serviceAccountName"] = name.into();
         let outcome = inject_sidecar(&pod, "shop", &test_injection_config());
-        assert_eq!(matches!(outcome, InjectionOutcome::Refused(_)), is_refused, "{name}");
+        assert!(matches!(outcome, InjectionOutcome::Injected(_)), "{name}");
     }
 }

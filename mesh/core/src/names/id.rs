@@ -48,18 +48,63 @@ fn check_label(text: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
+/// Longest RFC 1123 subdomain, in bytes.
+const SUBDOMAIN_BYTES_MAX: usize = 253;
+
+/// As in Kubernetes, only the whole name has a length limit.
+fn check_subdomain(text: &str) -> Result<(), &'static str> {
+    if text.is_empty() {
+        return check_label(text);
+    }
+    if text.len() > SUBDOMAIN_BYTES_MAX {
+        return Err("is longer than 253 characters");
+    }
+    if !text
+        .bytes()
+        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+    {
+        return Err("may only have lower-case letters, digits, '-' and '.'");
+    }
+    if text
+        .split('.')
+        .any(|part| part.is_empty() || part.starts_with('-') || part.ends_with('-'))
+    {
+        return Err("needs a letter or digit at both ends and around each '.'");
+    }
+    Ok(())
+}
+
+/// Makes a label from as much of `name` as fits, and a hash of `unique`.
+fn derive_label(name: &str, unique: &str) -> std::sync::Arc<str> {
+    let digest = Sha256::digest(unique);
+    // A 64-bit hash makes it impractical to craft a name whose label collides with another one's.
+    let hash: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let name_len_max = LABEL_BYTES_MAX - hash.len() - 1;
+    let is_good = |char: char| char.is_ascii_lowercase() || char.is_ascii_digit();
+    let chars = name.chars().map(|char| if is_good(char) { char } else { '-' });
+    let name: String = chars.take(name_len_max).collect();
+    let label = format!("{}-{hash}", name.trim_matches('-'));
+    label.trim_matches('-').into()
+}
+
 macro_rules! label {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
+        label!(
+            $(#[$doc])*
+            ///
+            /// An RFC 1123 label: 1 to 63 lower-case letters, digits and inner hyphens.
+            $name, $what, check_label
+        );
+    };
+    ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident) => {
         $(#[$doc])*
-        ///
-        /// An RFC 1123 label: 1 to 63 lower-case letters, digits and inner hyphens.
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(std::sync::Arc<str>);
 
         impl $name {
-            /// Parses `text`, which must be an RFC 1123 label.
+            /// Parses `text`, which must have the form that the type describes.
             pub fn parse(text: &str) -> Result<Self, IdError> {
-                check_label(text).map_err(|fault| IdError::new($what, text, fault))?;
+                $check(text).map_err(|fault| IdError::new($what, text, fault))?;
                 Ok(Self(text.into()))
             }
 
@@ -96,7 +141,9 @@ label!(
 );
 label!(
     /// The account that a workload runs as. Together with the namespace, it forms the workload's identity.
-    ServiceAccount, "service account"
+    ///
+    /// As in Kubernetes: 1 to 253 lower-case letters, digits, and inner hyphens and dots.
+    ServiceAccount, "service account", check_subdomain
 );
 label!(
     /// A tenant, which owns namespaces and has a quota.
@@ -125,15 +172,26 @@ impl WorkloadId {
     /// clusters.
     #[must_use]
     pub fn for_pod(cluster: &ClusterId, namespace: &Namespace, pod: &str) -> Self {
-        let digest = Sha256::digest(format!("{cluster}/{namespace}/{pod}"));
-        // A 64-bit hash makes it impractical to craft a pod name whose ID collides with another pod's.
-        let hash: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        let name_len_max = LABEL_BYTES_MAX - hash.len() - 1;
-        let is_good = |char: char| char.is_ascii_lowercase() || char.is_ascii_digit();
-        let chars = pod.chars().map(|char| if is_good(char) { char } else { '-' });
-        let name: String = chars.take(name_len_max).collect();
-        let id = format!("{}-{hash}", name.trim_matches('-'));
-        Self(id.trim_matches('-').into())
+        Self(derive_label(pod, &format!("{cluster}/{namespace}/{pod}")))
+    }
+}
+
+impl ServiceAccount {
+    /// Whether the name is an RFC 1123 label. Releases before 0.5.0 cannot decode any other.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_label(&self) -> bool {
+        check_label(&self.0).is_ok()
+    }
+
+    /// The name itself if it is a label, or else its start and a hash. Revocations store this, so it must not change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_label(&self) -> Self {
+        match self.is_label() {
+            true => self.clone(),
+            false => Self(derive_label(&self.0, &self.0)),
+        }
     }
 }
 
@@ -281,6 +339,34 @@ mod tests {
             (&long[..63], true),
         ] {
             assert_eq!(RegionId::parse(text).is_ok(), good, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn account_names_follow_kubernetes() {
+        let long = "a".repeat(254);
+        for good in ["pay.v2", "1.2", &long[..64], &long[..253]] {
+            let account = ServiceAccount::parse(good).unwrap();
+            assert!(!account.is_label() && account.to_label().is_label(), "{good}");
+        }
+        for bad in [
+            "",
+            "..",
+            ".a",
+            "a.",
+            "a..b",
+            "a-.b",
+            "a.-b",
+            "A",
+            "a/b",
+            "a,b",
+            "*",
+            long.as_str(),
+        ] {
+            assert!(ServiceAccount::parse(bad).is_err(), "{bad:?}");
+        }
+        for (name, label) in [("pay", "pay"), ("pay.v2", "pay-v2-21152087e4182452")] {
+            assert_eq!(ServiceAccount::parse(name).unwrap().to_label().as_str(), label);
         }
     }
 

@@ -55,12 +55,16 @@ impl RevocationId {
         match kind {
             RevocationKind::Workload => drop(WorkloadId::parse(name)?),
             RevocationKind::Operator => {
-                ServiceAccount::parse(name)
-                    .map_err(|_| invalid("is not 1 to 63 lower-case letters, digits and '-'"))?;
+                WorkloadId::parse(name).map_err(|_| invalid("is not 1 to 63 lower-case letters, digits and '-'"))?;
             }
             RevocationKind::Account => {
                 let (namespace, account) = name.split_once('/').ok_or_else(|| invalid("is not NAMESPACE/NAME"))?;
-                let id = domain.workload_id(&Namespace::parse(namespace)?, &ServiceAccount::parse(account)?);
+                let (namespace, account) = (Namespace::parse(namespace)?, ServiceAccount::parse(account)?);
+                if !account.is_label() {
+                    // An older proxy or peer would reject every update that has the full name.
+                    return Self::new(domain, kind, &format!("{namespace}/{}", account.to_label()));
+                }
+                let id = domain.workload_id(&namespace, &account);
                 if id == system::registry_id(domain) || id == system::operator_id(domain) {
                     return Err(invalid(
                         "cannot be revoked without locking the region out; see docs/guides/revocation.md",
@@ -215,12 +219,25 @@ mod tests {
     }
 
     #[test]
+    fn long_account_is_revoked_under_a_label() {
+        let long = "a".repeat(251);
+        let revocation = RevocationId::parse(&format!("eu/account/shop/{long}.1")).unwrap();
+        assert!(WorkloadId::parse(revocation.name().strip_prefix("shop/").unwrap()).is_ok());
+        let set = RevocationSet::from_iter([RevocationId::parse(revocation.as_str()).unwrap()]);
+        for (last, is_revoked) in [(1, true), (2, false)] {
+            let id = SpiffeId::parse(&format!("spiffe://eu/ns/shop/sa/{long}.{last}")).unwrap();
+            assert_eq!(set.find(&id, None).is_some(), is_revoked, "{id}");
+        }
+    }
+
+    #[test]
     fn malformed_ids_and_lockouts_are_rejected() {
         for (id, error) in [
             ("", "trust domain"),
             ("eu/pod/a", "kind"),
             ("eu/workload/a/b", "workload id"),
             ("eu/operator/", "operator"),
+            ("eu/operator/a.b", "operator"),
             ("eu/account/pay", "NAMESPACE/NAME"),
             ("eu/account/isthmus-system/registry", "locking"),
             ("eu/account/isthmus-system/operator", "locking"),

@@ -60,8 +60,13 @@ impl AdminHandler {
     }
 
     pub(crate) async fn add_operator(&self, request: pb::AddOperatorRequest) -> ApiResult<IssueReply> {
-        // Operator names are DNS labels, like service account names.
-        let name: ServiceAccount = check_parsed_field("name", request.name.parse())?;
+        let name = request.name.clone();
+        if !ServiceAccount::parse(&name).is_ok_and(|name| name.is_label()) {
+            return Err(invalid_field(
+                "name",
+                "must have 1 to 63 lower-case letters, digits and inner '-'",
+            ));
+        }
         if is_shared_admin_name(name.as_str()) {
             return Err(invalid_field(
                 "name",

@@ -77,6 +77,12 @@ impl AdminHandler {
             }
         }
         reply.notes.extend(self.describe_remaining_access(&before, &id));
+        let is_shortened = id.kind() == RevocationKind::Account && id.name() != request.name;
+        if is_shortened || find_lease(&before, &id).is_some_and(|lease| !lease.service_account.is_label()) {
+            let note = "the account's name has a dot or over 63 characters, so proxies older than 0.5.0 accept its \
+                        certificates until they expire; upgrade them, or deny it in an AuthorizationPolicy";
+            reply.notes.push(note.to_owned());
+        }
         Ok(reply)
     }
 
@@ -369,7 +375,9 @@ fn list_known_names(state: &CatalogState, kind: RevocationKind) -> BTreeSet<Stri
                 .workloads()
                 .map(|(_, it)| WorkloadAccount::from_lease(&it.lease).to_string());
             let granted = state.account_grants().map(|(account, _)| account.to_string());
-            running.chain(granted).chain(list_token_accounts(state)).collect()
+            let names = running.chain(granted).chain(list_token_accounts(state));
+            let ids = names.filter_map(|name| RevocationId::new(state.trust_domain()?, kind, &name).ok());
+            ids.map(|id| id.name().to_owned()).collect()
         }
     }
 }

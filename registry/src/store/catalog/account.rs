@@ -30,7 +30,7 @@ impl WorkloadAccount {
     /// The service named after this account. The account's workloads may serve it without a grant.
     #[must_use]
     pub fn own_service(&self) -> ServiceName {
-        ServiceName::new(self.name.as_str(), self.namespace.clone()).expect("an account's name is a label, too")
+        ServiceName::new(self.name.to_label().as_str(), self.namespace.clone()).expect("a label is a service name")
     }
 }
 

@@ -1,9 +1,9 @@
 //! The feature level gates new commands and records during rolling upgrades. A command is proposed only once all nodes
 //! can apply it, and a binary older than its region's level refuses to run. Pure.
 
-use mesh::model::Timestamp;
+use mesh::model::{ServiceAccount, Timestamp};
 
-use super::{CatalogCommand, CatalogState, RevocationChange, RotateStep};
+use super::{CatalogCommand, CatalogState, RevocationChange, RotateStep, TokenGrant};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
@@ -60,6 +60,8 @@ pub(crate) const REMOVALS_LEVEL: u32 = 13;
 const HISTORY_LEVEL: u32 = 13;
 /// The account of a Gateway may serve its service for public DNS.
 pub(super) const PUBLIC_DNS_LEVEL: u32 = 13;
+/// Service accounts with dots or over 63 characters.
+pub(crate) const LONG_ACCOUNTS_LEVEL: u32 = 13;
 /// Leases that are held because their node gets no heartbeats.
 pub(crate) const HELD_LEASE_LEVEL: u32 = 13;
 /// A service with a fallback outlasts its endpoints.
@@ -85,7 +87,9 @@ impl CatalogCommand {
     /// The minimum feature level for proposing this command. No catch-all arm, so every new command must choose one.
     #[must_use]
     pub fn level(&self) -> u32 {
+        let is_long = self.stored_account().is_some_and(|account| !account.is_label());
         match self {
+            _ if is_long => LONG_ACCOUNTS_LEVEL,
             Self::Noop
             | Self::Init { .. }
             | Self::AttachWorkload(_)
@@ -133,6 +137,20 @@ impl CatalogCommand {
             Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
             Self::ChangeHistory(_) => HISTORY_LEVEL,
             Self::HoldLease { .. } => HELD_LEASE_LEVEL,
+        }
+    }
+
+    /// The account in a command that predates [`LONG_ACCOUNTS_LEVEL`].
+    fn stored_account(&self) -> Option<&ServiceAccount> {
+        match self {
+            Self::AttachWorkload(lease) | Self::AdoptWorkload(lease) => Some(&lease.service_account),
+            Self::SetAccount { account, .. } => Some(&account.name),
+            Self::SetOidcBinding { spec, .. } => spec.as_ref()?.service_account.as_ref(),
+            Self::PutToken(token) => match &token.grant {
+                TokenGrant::Workload { service_account, .. } => Some(service_account),
+                TokenGrant::Peer { .. } | TokenGrant::Node => None,
+            },
+            _ => None,
         }
     }
 }

@@ -53,8 +53,7 @@ impl CatalogState {
         let grants = |hold: &ObjectHistory| {
             let body = hold.newest().body.as_ref();
             let body: Option<Value> = body.and_then(|body| serde_json::from_str(body).ok());
-            let accounts = body.as_ref().and_then(|body| body["spec"]["accounts"].as_array());
-            accounts.is_some_and(|accounts| accounts.iter().any(|name| *name == account.name.as_str()))
+            body.is_some_and(|body| mesh::rules::ServiceSelectorSpec::read_accounts(&body).contains(&account.name))
         };
         objects.filter(|(id, _)| names(id)).any(|(_, hold)| grants(hold))
     }

@@ -65,7 +65,10 @@ impl MachineSettings<'_> {
         };
         let mut text = format!("# `isthmus init {name}` explains all keys.\n\n{}", keys.merged_toml()?);
 
-        let service = args.service.as_deref().unwrap_or(&account);
+        let own = id
+            .and_then(SpiffeId::workload)
+            .map(|(_, account)| account.to_label().to_string());
+        let service = args.service.as_deref().or(own.as_deref()).unwrap_or(&account);
         for port in plan_served_ports(&args.port, &args.health)? {
             text += &format_service_table(service, &port);
         }

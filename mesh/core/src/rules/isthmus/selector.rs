@@ -82,6 +82,20 @@ impl ServiceSelectorSpec {
         }
     }
 
+    /// Lists, with commas, the accounts whose names are not labels. Older proxies cannot read those in `accounts`.
+    #[doc(hidden)]
+    pub const ACCOUNTS_ANNOTATION: &str = "kubernetes.isthmus.dev/long-accounts";
+
+    /// The accounts that an unparsed ServiceSelector lists.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_accounts(object: &serde_json::Value) -> Vec<ServiceAccount> {
+        let listed = object["spec"]["accounts"].as_array().into_iter().flatten();
+        let listed = listed.filter_map(|name| ServiceAccount::parse(name.as_str()?).ok());
+        let annotation = object["metadata"]["annotations"][Self::ACCOUNTS_ANNOTATION].as_str();
+        listed.chain(parse_long_accounts(annotation)).collect()
+    }
+
     /// Whether this describes a Kubernetes Service in `cluster`. The selector of a headless Service names no cluster.
     #[must_use]
     pub fn is_service_in(&self, cluster: &ClusterId) -> bool {
@@ -134,7 +148,10 @@ pub(in crate::rules) fn read_service_selector(
     let selector = spec.get("selector").required();
     let labels = selector.labels();
     selector.reject_if_empty("is empty; name a label of the workloads that serve it");
-    let accounts = spec.get("accounts").required().read_items(SpecField::parse);
+    let mut accounts: Vec<ServiceAccount> = spec.get("accounts").required().read_items(SpecField::parse);
+    accounts.extend(parse_long_accounts(
+        own.annotations.get(ServiceSelectorSpec::ACCOUNTS_ANNOTATION),
+    ));
     let (cluster_ips, cluster) = (spec.get("clusterIPs").items_up_to(2), spec.get("cluster"));
     if !cluster_ips.is_empty() && !cluster.is_some() {
         cluster.reject("is missing; name the cluster that assigned the clusterIPs");
@@ -161,6 +178,12 @@ pub(in crate::rules) fn read_service_selector(
         is_vacant: own.annotations.get(NO_BACKENDS_ANNOTATION) == Some("true"),
         has_personal_data: false,
     })
+}
+
+/// Skips labels, so that registry nodes that ignore the annotation admit the same workloads.
+fn parse_long_accounts(annotation: Option<&str>) -> impl Iterator<Item = ServiceAccount> {
+    let names = annotation.into_iter().flat_map(|text| text.split(','));
+    names.filter_map(|name| ServiceAccount::parse(name).ok().filter(|account| !account.is_label()))
 }
 
 fn read_address(item: &SpecField<'_>) -> Option<IpAddr> {

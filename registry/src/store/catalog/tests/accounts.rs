@@ -144,3 +144,27 @@ fn new_workload_cannot_use_unnamed_certificate() {
     world.attach(later.clone());
     assert!(!world.state.is_legacy_workload(&later.id, &later.identity));
 }
+
+#[test]
+fn long_accounts_wait_until_all_nodes_can_decode_them() {
+    use crate::store::catalog::{LONG_ACCOUNTS_LEVEL, TokenGrant, TokenRecord};
+
+    for (name, is_long) in [("pay", false), ("pay.v2", true)] {
+        let token = CatalogCommand::PutToken(TokenRecord {
+            digest: [0; 32],
+            grant: TokenGrant::Workload {
+                namespace: parse_id("shop"),
+                service_account: parse_id(name),
+            },
+            expires_at: mesh::model::Timestamp(1),
+            uses: 1,
+        });
+        for command in [
+            CatalogCommand::Together(vec![token]),
+            CatalogCommand::AttachWorkload(build_account_lease("pay-1", name, &[]).into()),
+            grant_services(&format!("shop/{name}"), &["api.shop"]),
+        ] {
+            assert_eq!(command.level() == LONG_ACCOUNTS_LEVEL, is_long, "{command:?}");
+        }
+    }
+}
