@@ -13,6 +13,7 @@ from differential.istio_tasks import (
     locality,
     rate_limits,
     routing,
+    tracing,
 )
 from differential.istio_tasks.site import Site
 from differential.mesh import require_tools
@@ -62,6 +63,7 @@ GROUPS: Groups[Site] = {
         "global-rate-limit": rate_limits.check_global,
         "local-rate-limit": rate_limits.check_local,
     },
+    "tracing": {"jaeger": tracing.check_otlp, "jaeger-zipkin": tracing.check_zipkin},
     # These assert Istio's result for features that Isthmus lacks, so they fail.
     "unsupported": {
         "minimum-tls-version": authentication.check_minimum_tls_version,
