@@ -20,6 +20,7 @@ from differential.mesh import SetupError, require_tools, run_program, try_progra
 SYSTEM_NAMESPACE = "isthmus-system"
 TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kubectl", "coredns", "nsenter", "openssl")
 ISTIO_KINDS = {
+    "AuthorizationPolicy": "security.istio.io",
     "DestinationRule": "networking.istio.io",
     "PeerAuthentication": "security.istio.io",
     "Telemetry": "telemetry.istio.io",
@@ -60,14 +61,16 @@ class Cluster:
         script.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, words))} "$@"\n')
         script.chmod(0o755)
 
-    def try_cli(self, *arguments: object) -> subprocess.CompletedProcess[str]:
-        """Runs `isthmus --context`."""
-        environment = {
+    def build_environment(self) -> dict[str, str]:
+        return {
             "PATH": f"{filesystem.STATE}:{os.environ['PATH']}",
             "HOME": str(self.control_plane.directory),
             "KUBECONFIG": str(self.api.kubeconfig),
         }
-        return try_program(self.isthmus, "--context=test", "--timeout=60s", *arguments, env=environment)
+
+    def try_cli(self, *arguments: object) -> subprocess.CompletedProcess[str]:
+        """Runs `isthmus --context`."""
+        return try_program(self.isthmus, "--context=test", "--timeout=60s", *arguments, env=self.build_environment())
 
     def cli(self, *arguments: object) -> str:
         done = self.try_cli(*arguments)
@@ -89,7 +92,7 @@ class Cluster:
 
     def install(self, *values: str) -> None:
         """Installs or upgrades the chart, and waits until its pods are ready."""
-        settings = [f"--set={value}" for value in ("gateway.replicas=1", *values)]
+        settings = [f"--set={value}" for value in ("gateway.replicas=1", "certificates.publishWait=8s", *values)]
         self.api.apply(run_program(self.isthmus, "install", "--region=eu", *settings))
         self.wait_until("Isthmus is ready", SYSTEM_NAMESPACE, self.is_rolled_out)
         self.wait_until("the webhook injects sidecars", SYSTEM_NAMESPACE, lambda: self.is_injecting("default"))

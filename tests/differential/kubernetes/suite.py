@@ -14,6 +14,7 @@ from differential.kubernetes.scenarios import (
     first_calls,
     guardrails,
     headless,
+    identity,
     membership,
     migration,
     new_routes,
@@ -49,6 +50,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "many-addresses": headless.resolve_many_addresses,
     "readiness-gate": membership.close_readiness_gate,
     "policy-selector": membership.select_policies,
+    "account-names": identity.use_long_accounts,
     "affinity": routing.keep_affinity,
     "large-objects": routing.exceed_limits,
     "udp": routing.send_datagrams,
@@ -66,6 +68,7 @@ EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
     "check": operations.check_installation,
     "restricted": admission.run_restricted,
     "cni-agent-down": admission.stop_cni_agent,
+    "custom-ca": identity.sign_through_kubernetes,
 }
 SCENARIOS = CONCURRENT | EXCLUSIVE
 # These take minutes, so they run only by name, one after the other.
