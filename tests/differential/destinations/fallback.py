@@ -3,6 +3,7 @@
 from differential.checks import eventually, expect
 from differential.istio_tasks.applications import Application
 from differential.istio_tasks.client import Request, expect_always, expect_outcomes
+from differential.istio_tasks.network import dial_local
 from differential.istio_tasks.objects import (
     ISTHMUS,
     VERSIONS,
@@ -84,3 +85,5 @@ def check_flagger(site: Site) -> None:
     expect_always("at home", (request, "eu"))
     site.kill(proxies["eu"])
     expect_always("failover", (request, "us"))
+    newcomer = site.start_proxy("eu", "newcomer", "blog")
+    expect_always("a proxy that starts in the outage", (Request(request.url, dial=dial_local(newcomer.outbound)), "us"))

@@ -260,6 +260,36 @@ fn definition_with_a_fallback_is_kept() {
 }
 
 #[test]
+fn definitions_that_share_their_pods_and_a_route_are_kept() {
+    let put = |kind: &str, name: &str, body: Option<&str>| {
+        CatalogCommand::ChangeObject(Box::new(ObjectChange {
+            id: mesh::model::ObjectId::new(kind, parse_id("shop"), name, parse_id("eu")).unwrap(),
+            body: body.map(Into::into),
+            about: Vec::new(),
+            by: "ada".into(),
+            expected: None,
+        }))
+    };
+    let mut world = TestCatalog::new("eu");
+    for (name, app) in [("pay", "primary"), ("pay-primary", "primary"), ("pay-canary", "pay")] {
+        let body = serde_json::json!({"spec": {"selector": {"app": app}, "accounts": ["pay"]}}).to_string();
+        world.apply_command(put("ServiceSelector", name, Some(body.as_str())));
+    }
+    let services = ["pay.shop", "pay-primary.shop", "pay-canary.shop"];
+    let (epoch, _) = world.attach(build_workload_lease("w1", &services));
+    let lessee = LeaseHolderId::Workload(parse_id("w1"));
+    world.apply_command(CatalogCommand::Detach { lessee, epoch });
+    world.at += 3_600_000;
+    let route = r#"{"spec": {"hosts": ["pay.shop"], "http": [{"route": [
+        {"destination": {"host": "pay-primary"}}, {"destination": {"host": "pay-canary"}}]}]}}"#;
+    for (body, expected) in [(Some(route), [true, true, false]), (None, [false; 3])] {
+        world.apply_command(put("VirtualService", "pay", body));
+        world.apply_command(CatalogCommand::Sweep);
+        assert_eq!(services.map(|it| world.state.is_defined(&parse_id(it))), expected);
+    }
+}
+
+#[test]
 fn unserved_definition_is_swept_after_retention() {
     let mut world = TestCatalog::new("eu");
     let (epoch, _) = world.attach(build_workload_lease("w1", &["pay.shop"]));
