@@ -1,12 +1,17 @@
 """Another service or subset serves while no region can."""
 
+import time
+from functools import partial
+
 from differential.checks import eventually, expect
 from differential.istio_tasks.applications import Application
 from differential.istio_tasks.client import Request, expect_always, expect_outcomes
 from differential.istio_tasks.network import dial_local
 from differential.istio_tasks.objects import (
     ISTHMUS,
+    SECURITY,
     VERSIONS,
+    Json,
     build_destination,
     build_destination_rule,
     build_object,
@@ -26,6 +31,10 @@ http {{
 def start_nginx(site: Site, name: str, port: int) -> Daemon:
     config = NGINX.format(directory=site.directory, name=name, port=port)
     return site.start_program(f"{name}.conf", port, config, "nginx", "-e", "stderr", "-c")
+
+
+def build_denial(labels: dict[str, str]) -> Json:
+    return build_object(SECURITY, "AuthorizationPolicy", "closed", selector={"matchLabels": labels})
 
 
 def check_subset(site: Site) -> None:
@@ -65,6 +74,23 @@ def check_maintenance_page(site: Site) -> None:
     expect("one region by name", Request("http://pay.shop.svc.us.region.isthmus").fetch_outcome(), 503)
     start_nginx(site, "us", ports["us"])
     eventually("after the repair", call, {"us"})
+
+
+def check_denied_rollout(site: Site) -> None:
+    """At 100 %, only earlier traffic shows that the caller was welcome."""
+    for version in ("v1", "v2"):
+        services = [Service("quote", 80, Application(version).port)]
+        site.start_proxy("eu", f"quote-{version}", "shop", services=services, labels={"version": version})
+    site.put(build_denial({"version": "v2"}))
+    request = Request("http://quote.shop.svc.cluster.local")
+    eventually("both versions", lambda: {request.fetch_outcome() for _ in range(30)}, {"v1", 403})
+    time.sleep(11)  # Keeps the report of those requests out of the step.
+    spec = {"from": "v1", "to": "v2", "steps": [{"weight": 100, "hold": "5s"}], "objectives": {"minimumRequests": 5}}
+    site.put(build_object(ISTHMUS, "Rollout", "quote", service="quote", **spec))
+    status = partial(site.try_cli, "eu", "rollout", "status", "shop/quote")
+    eventually("the step", lambda: "step 1" in status().stdout)
+    expect_always("all are denied", (request, 403))
+    eventually("a rollback", lambda: "a policy denied all" in status().stdout)
 
 
 def check_flagger(site: Site) -> None:

@@ -38,7 +38,7 @@ pub(super) struct RolloutObservations {
     pub(super) ready: (usize, usize),
     /// Requests to the new version since the step began.
     pub(super) step: RequestStats,
-    /// Requests of this step that a policy denied at the new version, from callers that another version serves.
+    /// Requests of this step that a policy denied at the new version, while none passed, from callers that were served.
     pub(super) denied: u64,
     /// Counts of the new version's recent requests only, so that a long rollout step cannot mask new failures.
     pub(super) recent: RequestStats,
@@ -179,12 +179,12 @@ impl RolloutInputs<'_> {
                 breach(counts, &waiting.unwrap_or_default())?
             ))
         });
-        // Any client can cause denials, so they count only if no request passed for a whole step.
+        // Any client can cause denials, so they count only if no request passed for a whole hold.
         let is_over = plan
             .steps
             .get(next.step - 1)
             .is_some_and(|it| self.now.since(next.since) >= it.hold);
-        let is_denied = is_over && seen.step.requests() == 0 && seen.denied >= plan.objectives.requests_min;
+        let is_denied = is_over && seen.denied >= plan.objectives.requests_min.max(1);
         let breach = match seen.ready.1 {
             0 => Some("it has no ready endpoint".to_owned()),
             _ if is_denied => Some("a policy denied all its requests; see isthmus access report".to_owned()),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh::{
-    model::{EndpointState, Labels, ObjectId, RegionId, View},
+    model::{EndpointState, Labels, ObjectId, RegionId, ServiceName, View},
     route,
     rules::{
         ParsedObject, Spec,
@@ -30,6 +30,8 @@ use crate::{
 };
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// No other version serves in a step of 100 %, so its callers are those that were served this long before it.
+const CALLER_LOOK_BACK: Duration = Duration::from_secs(3600);
 /// The author name under which the rollout controller's writes appear in an object's history.
 const AUTHOR: &str = "rollout";
 
@@ -92,15 +94,7 @@ impl RolloutObjects<'_> {
 }
 
 impl RolloutController {
-    /// Counts the region's requests to one version of a service over `span`, grouped by serving region. Client errors
-    /// count as failures as far as they exceed those of the other versions in their region. Also returns the result of
-    /// [`count_new_denials`].
-    async fn fetch_request_counts(
-        &mut self,
-        RolloutProgress { service, weight, .. }: &RolloutProgress,
-        version: &str,
-        span: Duration,
-    ) -> (BTreeMap<Box<str>, RequestStats>, u64) {
+    async fn fetch_edges(&mut self, service: &ServiceName, span: Duration) -> Vec<(TrafficEdge, RequestStats)> {
         let request = TrafficRequest {
             // Use at least 1 ms, because a zero window selects the default of one minute.
             within_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1),
@@ -114,8 +108,29 @@ impl RolloutController {
         let (_, mut edges) = self.context.traffic.counts_by_edge(span, Some(service));
         let reported = responses.iter().flat_map(|reply| &reply.traffic);
         edges.extend(reported.filter_map(|message| TrafficEdge::from_proto(message).ok()));
+        edges
+    }
 
-        let denied = count_new_denials(&edges, version);
+    /// Applies [`count_new_denials`] to the last `span`.
+    async fn fetch_denials(&mut self, state: &RolloutProgress, version: &str, span: Duration) -> u64 {
+        let edges = self.fetch_edges(&state.service, span).await;
+        let mut earlier = Vec::new();
+        if state.weight == 100 && edges.iter().any(|(_, counts)| counts.outcomes().denied > 0) {
+            let age = self.context.now().since(state.since);
+            earlier = self.fetch_edges(&state.service, age + CALLER_LOOK_BACK).await;
+        }
+        count_new_denials(&edges, &earlier, version)
+    }
+
+    /// Counts the region's requests to one version of a service over `span`, grouped by serving region. Client errors
+    /// count as failures as far as they exceed those of the other versions in their region.
+    async fn fetch_request_counts(
+        &mut self,
+        RolloutProgress { service, weight, .. }: &RolloutProgress,
+        version: &str,
+        span: Duration,
+    ) -> BTreeMap<Box<str>, RequestStats> {
+        let mut edges = self.fetch_edges(service, span).await;
         let (mut sums, mut others) = (BTreeMap::<_, RequestStats>::new(), BTreeMap::new());
         for (edge, counts) in &mut edges {
             counts.take_refusals();
@@ -133,7 +148,7 @@ impl RolloutController {
                 counts.fail_client_errors(part);
             }
         }
-        (sums, denied)
+        sums
     }
 
     async fn reconcile_all(&mut self) -> ApiResult<()> {
@@ -254,27 +269,45 @@ impl RolloutController {
         };
         if let Some(state) = before.filter(is_measured) {
             let span = context.now().since(state.since);
-            (seen.by_region, seen.denied) = self.fetch_request_counts(state, version, span).await;
+            seen.by_region = self.fetch_request_counts(state, version, span).await;
             seen.by_region.values().for_each(|counts| seen.step.merge(counts));
+            if let Some(step) = plan.steps.get(state.step - 1).filter(|it| span >= it.hold) {
+                // A few requests that passed early in the step must not hold it forever.
+                let window = match seen.step.requests() {
+                    0 => span,
+                    _ => step.hold.max(span / 2),
+                };
+                seen.denied = self.fetch_denials(state, version, window).await;
+            }
             if span > RECENT_WINDOW {
-                seen.by_region = self.fetch_request_counts(state, version, RECENT_WINDOW).await.0;
+                seen.by_region = self.fetch_request_counts(state, version, RECENT_WINDOW).await;
             }
             seen.by_region.values().for_each(|counts| seen.recent.merge(counts));
             if seen.recent.waiting.overdue > 0 {
-                seen.latest_by_region = self.fetch_request_counts(state, version, HEALTH_WINDOW).await.0;
+                seen.latest_by_region = self.fetch_request_counts(state, version, HEALTH_WINDOW).await;
             }
         }
         seen
     }
 }
 
-/// Counts the requests that `version` denied to callers that another version serves. A caller that is denied everywhere
-/// must not be able to stop a rollout.
-fn count_new_denials(edges: &[(TrafficEdge, RequestStats)], version: &str) -> u64 {
-    let (new, old): (Vec<_>, Vec<_>) = edges.iter().partition(|(edge, _)| *edge.callee.version == *version);
-    let served = old.iter().filter(|(_, counts)| counts.served() > 0);
+/// Counts the requests that `version` denied, if none passed, to callers that are served in `edges` or `earlier`. A caller
+/// that is denied everywhere must not be able to stop a rollout.
+fn count_new_denials(
+    edges: &[(TrafficEdge, RequestStats)],
+    earlier: &[(TrafficEdge, RequestStats)],
+    version: &str,
+) -> u64 {
+    let new = edges.iter().filter(|(edge, _)| *edge.callee.version == *version);
+    let mut passed = RequestStats::default();
+    new.clone().for_each(|(_, counts)| passed.merge(counts));
+    passed.take_refusals();
+    if passed.requests() > 0 {
+        return 0;
+    }
+    let served = edges.iter().chain(earlier).filter(|(_, counts)| counts.served() > 0);
     let callers: BTreeSet<_> = served.map(|(edge, _)| &edge.caller).collect();
-    let known = new.iter().filter(|(edge, _)| callers.contains(&edge.caller));
+    let known = new.filter(|(edge, _)| callers.contains(&edge.caller));
     known.map(|(_, counts)| counts.outcomes().denied).sum()
 }
 
@@ -302,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn denials_count_only_for_callers_that_another_version_serves() {
+    fn denials_count_only_for_callers_that_are_or_were_served() {
         let rows = [("web", "v1", 0), ("web", "v2", 5), ("job", "v1", 5), ("job", "v2", 5)];
         let edges = rows.map(|(account, version, denied)| {
             let callee = TrafficCallee::new("pay.shop".parse().unwrap(), version, "eu");
@@ -312,6 +345,11 @@ mod tests {
             counts.failed.insert("denied".into(), denied);
             (TrafficEdge { callee, caller }, counts)
         });
-        assert_eq!(count_new_denials(&edges, "v2"), 5);
+        assert_eq!(count_new_denials(&edges, &[], "v2"), 5);
+        assert_eq!(count_new_denials(&edges[1..2], &edges, "v2"), 5, "at 100 %");
+        assert_eq!(count_new_denials(&edges[3..], &edges, "v2"), 0, "never served");
+        let mut mixed = edges;
+        mixed[1].1.times.add_to_bucket(1, 1);
+        assert_eq!(count_new_denials(&mixed, &[], "v2"), 0, "one request passed");
     }
 }

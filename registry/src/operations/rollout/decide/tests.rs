@@ -373,7 +373,7 @@ fn wholly_denied_version_is_rolled_back_after_the_hold() {
     for (served, denied, expected) in [
         (0, 100, RolloutPhase::RolledBack),
         (0, 99, RolloutPhase::Progressing),
-        (1, 100, RolloutPhase::Progressing),
+        (1, 100, RolloutPhase::RolledBack),
     ] {
         let mut rollout = RolloutFixture::new("rollback");
         rollout.advance_secs(0);
