@@ -603,6 +603,12 @@ mod tests {
             assert!(find_rule(&gateway, path).is_none(), "{path}");
         }
         let narrow = compile("HTTPRoute", &json!([rules[0]]));
-        assert!(find_rule(&narrow, "/projects/a%2Fsecrets").is_none());
+        assert!(find_rule(&narrow, "/projects/a%2Fsecrets").is_some());
+        assert!(find_rule(&narrow, "/projects/..%2Fsecrets").is_none());
+        let mut guarded = rule("Exact", "/projects/a/secrets", "pay");
+        guarded["matches"][0]["headers"] = json!([{"name": "x-key", "value": "1"}]);
+        let gateway = compile("HTTPRoute", &json!([rules[0], guarded]));
+        assert!(find_rule(&gateway, "/projects/a%2Fb").is_some());
+        assert!(find_rule(&gateway, "/projects/a%2Fsecrets").is_none());
     }
 }

@@ -45,8 +45,13 @@ impl CompiledGateway {
             return Ok(decision);
         };
         let is_treated_alike = |path: &str| {
-            let other = route(&RequestAttributes { path, ..*request });
-            matches!(other, EdgeDecision::Rule(other, _) if has_same_verdict(rule, other))
+            let reading = RequestAttributes { path, ..*request };
+            match route(&reading) {
+                EdgeDecision::Rule(other, _) => Arc::ptr_eq(rule, other) || has_same_verdict(rule, other),
+                // A path without a rule protects nothing. Policies judge the readings by themselves.
+                EdgeDecision::NotFound => !self.covers_path(port, &reading),
+                EdgeDecision::RedirectToHttps | EdgeDecision::Misdirected => false,
+            }
         };
         let is_harmless = || {
             !has_hidden_parent_segment(request.path)

@@ -328,6 +328,17 @@ impl CompiledGateway {
         Some(self.find_rule(listener, &host, &request, None)?.0)
     }
 
+    /// Whether a rule of the request's host is for its path, if only with another method, header or claim.
+    pub(super) fn covers_path(&self, port: u16, request: &RequestAttributes<'_>) -> bool {
+        let host = normalize_host(request.host_without_port());
+        let listener = self.port(port).and_then(|port| port.find_listener(&host));
+        let Some(hosts) = listener.and_then(|it| self.tables.get(it.table)) else {
+            return false;
+        };
+        let mut lists = matching_keys(&host).filter_map(|key| hosts.get(key));
+        lists.any(|rules| rules.covers_path(request.path))
+    }
+
     fn find_rule(
         &self,
         listener: &EdgeListener,

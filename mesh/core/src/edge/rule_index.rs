@@ -55,6 +55,17 @@ impl RuleIndex {
         self.rules.is_empty()
     }
 
+    fn rules_under(&self, key: u64) -> impl Iterator<Item = &IndexedRule> {
+        let rest = &self.rules[self.rules.partition_point(|it| it.key < key)..];
+        rest.iter().take_while(move |it| it.key == key)
+    }
+
+    /// Whether a match accepts the path, whatever its other conditions.
+    pub(super) fn covers_path(&self, path: &str) -> bool {
+        let mut rules = list_segment_prefixes(path).flat_map(|it| self.rules_under(stable_hash(it.as_bytes())));
+        rules.any(|it| it.rule.entry.matches().any(|test| test.matches_path(path)))
+    }
+
     /// Returns the matching rule that takes precedence, and the match that selected it.
     pub(super) fn find(
         &self,
@@ -63,9 +74,7 @@ impl RuleIndex {
     ) -> Option<(&Arc<EdgeRule>, Option<&RouteMatch>)> {
         let path = PathPrefixFilter::new(request.path);
         let candidates = list_segment_prefixes(request.path).filter_map(|prefix| {
-            let key = stable_hash(prefix.as_bytes());
-            let rest = &self.rules[self.rules.partition_point(|it| it.key < key)..];
-            let mut rules = rest.iter().take_while(|it| it.key == key);
+            let mut rules = self.rules_under(stable_hash(prefix.as_bytes()));
             rules.find_map(|it| Some((it, it.rule.entry.select(path, request, token)?)))
         });
         let (best, test) = candidates.min_by(|one, other| one.0.order().cmp(&other.0.order()))?;

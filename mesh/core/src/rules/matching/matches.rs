@@ -126,14 +126,15 @@ impl RouteMatch {
         self.matches_with_token(request, None)
     }
 
+    #[inline]
+    pub(crate) fn matches_path(&self, path: &str) -> bool {
+        self.path.as_ref().is_none_or(|test| match self.any_case {
+            true => test.matches_ignore_case(path) || test.matches_other_spelling(path, u8::eq_ignore_ascii_case),
+            false => test.matches(Some(path)) || test.matches_other_spelling(path, u8::eq),
+        })
+    }
+
     pub(crate) fn matches_with_token(&self, request: &RequestAttributes<'_>, token: Option<&JwtClaims>) -> bool {
-        let path_matches = |path: &StringMatcher| match self.any_case {
-            true => {
-                path.matches_ignore_case(request.path)
-                    || path.matches_other_spelling(request.path, u8::eq_ignore_ascii_case)
-            }
-            false => path.matches(Some(request.path)) || path.matches_other_spelling(request.path, u8::eq),
-        };
         let allows = |test: &Option<StringMatcher>, text| test.as_ref().is_none_or(|test| test.matches(Some(text)));
         let header = |name| join_header_values(request, name);
         let parameter = |name| find_query_parameter(request.query, name);
@@ -142,7 +143,7 @@ impl RouteMatch {
             None => !test.is_presence_test() && test.matches(Some("")),
         };
         let (mut headers, mut without, mut query) = (self.headers.iter(), self.without.iter(), self.query.iter());
-        self.path.as_ref().is_none_or(path_matches)
+        self.matches_path(request.path)
             && allows(&self.method, request.method)
             && allows(&self.scheme, "http")
             && (allows(&self.host, request.host) || allows(&self.host, request.host_without_port()))
