@@ -1,6 +1,7 @@
 """Another service or subset serves while no region can."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from differential.checks import eventually, expect
@@ -74,6 +75,30 @@ def check_maintenance_page(site: Site) -> None:
     expect("one region by name", Request("http://pay.shop.svc.us.region.isthmus").fetch_outcome(), 503)
     start_nginx(site, "us", ports["us"])
     eventually("after the repair", call, {"us"})
+
+
+def check_circuit_breaker(site: Site) -> None:
+    """The first request after the crash falls back only after its attempts."""
+    port, spare = allocate_port(), Application("spare")
+    server = start_nginx(site, "till", port)
+    limit = {"connectionPool": {"http": {"http2MaxRequests": 1}}}
+    site.put(
+        build_destination_rule("spare", trafficPolicy=limit),
+        build_object(ISTHMUS, "FailoverPolicy", "till", service="till", fallback=[{"service": "spare"}]),
+    )
+    for name, target in (("spare", spare.port), ("till", port)):
+        site.start_proxy("eu", name, "shop", services=[Service(name, 80, target)])
+    request, url = Request("http://till.shop.svc.cluster.local"), "http://spare.shop.svc.cluster.local"
+    expect_outcomes("both", (Request(url), "spare"), (request, "till"))
+    with ThreadPoolExecutor() as pool:
+        pool.submit(Request(f"{url}/hold").fetch_outcome)
+        try:
+            eventually("the fallback is full", lambda: "/hold" in spare.paths)
+            site.kill(server)
+            expect("over its limit", request.fetch_outcome(), 503)
+        finally:
+            spare.released.set()
+    expect_outcomes("within its limit", (request, "spare"))
 
 
 def check_denied_rollout(site: Site) -> None:

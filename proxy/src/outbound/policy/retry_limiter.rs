@@ -70,6 +70,10 @@ impl<'a> RetryLimiter<'a> {
         }
     }
 
+    pub(crate) fn replace_breaker(&mut self, breaker: Option<&'a CircuitBreaker>) {
+        (self.breaker, self.permit) = (breaker, None);
+    }
+
     pub(crate) fn attempts_max(&self, default: u32) -> usize {
         self.policy.map_or(default as usize, |it| it.attempts as usize + 1)
     }

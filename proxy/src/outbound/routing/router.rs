@@ -70,7 +70,7 @@ impl Router<'_> {
         let timeout = self.rule().and_then(|rule| rule.timeout).unwrap_or(default_timeout);
         let mut deadline = RequestDeadline::new(timeout, &call.head.headers);
         // The circuit breaker permit is held until the response ends.
-        let _permit = match &route.traffic_policy {
+        let permit = match &route.traffic_policy {
             Some(state) => {
                 let deadline = RequestDeadline::new(timeout, &call.head.headers);
                 Some(Box::pin(state.acquire_permit(&route.label, route.target.protocol, deadline, respond)).await?)
@@ -87,6 +87,7 @@ impl Router<'_> {
         let body = self.waiting.watch_body(body);
         let now = self.local.shared.health.started.elapsed();
         let (late_fallback, late_router);
+        let _late_permit;
         let mut active = ActiveRequest::new(&router, call, body, deadline, hash, now, context);
         active.attempt_with_retries(call, now, respond).await?;
         // These requests discover that the service is down.
@@ -96,6 +97,12 @@ impl Router<'_> {
             && let Some(found) = Box::pin(find_fallback(self.local, route)).await
         {
             late_fallback = found;
+            drop(permit);
+            if let Some(state) = &late_fallback.traffic_policy {
+                let (protocol, deadline) = (late_fallback.target.protocol, active.deadline.duplicate());
+                _late_permit =
+                    Box::pin(state.acquire_permit(&late_fallback.label, protocol, deadline, respond)).await?;
+            }
             late_router = Router {
                 route: &late_fallback,
                 ..*self

@@ -39,6 +39,11 @@ impl RequestDeadline {
         }
     }
 
+    /// Returns the same deadline, for another wait.
+    pub(crate) fn duplicate(&self) -> Self {
+        Self { timer: None, ..*self }
+    }
+
     /// Whether there is a timeout besides the client's own.
     pub(crate) fn has_limit(&self) -> bool {
         self.has_limit

@@ -43,7 +43,7 @@ pub(super) struct ActiveRequest<'a, B> {
     limiter: RetryLimiter<'a>,
     pub(super) attempts: &'a mut RetryState,
     trace: Option<&'a mut RequestTrace>,
-    deadline: RequestDeadline,
+    pub(super) deadline: RequestDeadline,
     pub(super) body: ReplayBody<B>,
     /// The latest response, returned if no retry produces another.
     last_response: Option<UpstreamResponse>,
@@ -159,6 +159,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let failed = std::mem::take(self.attempts);
         (self.attempts.sequence.max, self.attempts.is_delayed) = (failed.sequence.max, failed.is_delayed);
         (self.router, self.last_response) = (router, None);
+        let breaker = router.route.traffic_policy.as_ref().map(|state| &state.breaker);
+        self.limiter.replace_breaker(breaker);
         self.body.rewind();
         call.head.headers.remove(SPILLOVER);
         self.attempt_with_retries(call, router.local.shared.health.started.elapsed(), respond)
