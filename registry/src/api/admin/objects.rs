@@ -60,7 +60,13 @@ impl AdminHandler {
         let failover = legacy_gaps::failover_policy_warning(&self.context);
         let guardrail = legacy_gaps::guardrail_warning(&self.context);
         for step in steps {
-            let warning = match step.object.as_ref().and_then(|it| preview.after.object(&it.id)) {
+            let parsed = step.object.as_ref().and_then(|it| preview.after.object(&it.id));
+            if parsed.is_some_and(|it| matches!(&it.rule, Spec::Failover(policy) if !policy.fallback.is_empty()))
+                && let Some(warning) = legacy_gaps::fallback_warning(&self.context)
+            {
+                step.warn("spec.fallback", &warning);
+            }
+            let warning = match parsed {
                 Some(parsed) if matches!(parsed.rule, Spec::Failover(_)) => &failover,
                 Some(parsed) if parsed.guardrail().is_some() => &guardrail,
                 _ => continue,

@@ -115,6 +115,20 @@ pub(crate) fn failover_policy_warning(context: &NodeContext) -> Option<String> {
     ))
 }
 
+/// A warning for operators while proxies that fail closed on a `fallback` are connected to this node.
+pub(crate) fn fallback_warning(context: &NodeContext) -> Option<String> {
+    let subscribers = context.hub.subscribers().list(context.now());
+    describe_fallback_gap(subscribers.iter().map(|it| (&*it.name, &*it.version)))
+}
+
+fn describe_fallback_gap<'a>(subscribers: impl Iterator<Item = (&'a str, &'a str)>) -> Option<String> {
+    let old = subscribers.filter(|(name, version)| name.contains("proxy/") && matches!(*version, "0.3.0" | "0.4.0"));
+    let names = summarize_names(old.map(|(name, _)| name.to_owned()))?;
+    Some(format!(
+        "proxies before release 0.5.0 read this policy as localOnly and stop failing over: {names}; upgrade them first"
+    ))
+}
+
 fn summarize_proxies_before(context: &NodeContext, release: ClientVersion) -> Option<String> {
     let mut old = context.hub.subscribers().list(context.now());
     old.retain(|it| it.name.starts_with("proxy/") && ClientVersion::detect(&it.version, false) < release);
@@ -290,6 +304,14 @@ mod tests {
 
     use super::*;
     use crate::store::catalog::testing::parse_region;
+
+    #[test]
+    fn fallback_warning_names_only_older_proxies() {
+        let subscribers = [("proxy/a", "0.4.0"), ("proxy/b", "0.5.0"), ("gateway/c", "0.4.0")];
+        let warning = describe_fallback_gap(subscribers.into_iter()).unwrap();
+        assert!(warning.contains(": proxy/a; upgrade"), "{warning}");
+        assert_eq!(describe_fallback_gap(subscribers.into_iter().skip(1)), None);
+    }
 
     fn build_view(api: &str, kind: &str, spec: &serde_json::Value) -> View {
         let body =
