@@ -49,8 +49,6 @@ pub use explain::{ExplanationRow, RouteExplanation, RuleExplanation, explain_rou
 #[doc(hidden)]
 pub use export::redact_routes;
 pub use failover::FailoverPolicies;
-#[doc(hidden)]
-pub use fallback::list_fallbacks;
 pub use matcher::{MeshHostName, NameError, RouteTarget, TargetError};
 pub use plan::spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};
 pub use plan::{
@@ -74,6 +72,8 @@ pub use table::claim::find_route_conflicts;
 pub use table::delegate::{find_delegation_partners, find_required_exports, merge_delegated_rules};
 pub use table::{RouteDecision, RouteEntry, RouteTable};
 pub use tier::{TierKey, rank_peer_region, sort_peer_regions};
+#[doc(hidden)]
+pub use {explain::service_with_subset_endpoints, fallback::list_fallbacks};
 
 #[doc(hidden)]
 pub use crate::compat::route::*;

@@ -1,5 +1,7 @@
 """Another service or subset serves while no region can."""
 
+import re
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -75,6 +77,21 @@ def check_maintenance_page(site: Site) -> None:
     expect("one region by name", Request("http://pay.shop.svc.us.region.isthmus").fetch_outcome(), 503)
     start_nginx(site, "us", ports["us"])
     eventually("after the repair", call, {"us"})
+
+
+def check_why(site: Site) -> None:
+    proxy = site.start_proxy("eu", "desk", "shop", services=[Service("desk", 81, Application("desk").port)])
+    site.put(
+        build_object(ISTHMUS, "FailoverPolicy", "desk", service="desk", fallback=[{"service": "ledger"}]),
+        build_denial({"app": "ledger"}),
+    )
+    why = partial(site.cli, "eu", "why", "desk.shop", "--caller", "shop/web")
+    assert re.search(r"refused: .*\(fallback ledger.shop\)", why()), why()
+    proxy.process.stop(signal.SIGTERM)
+    site.kill(proxy)
+    headline = "! desk.shop is down, so its fallback ledger.shop serves"
+    eventually("the headline", lambda: why().splitlines()[0], headline)
+    assert re.search(r"refused: .*\(fallback ledger.shop\)", why()), why()
 
 
 def check_circuit_breaker(site: Site) -> None:

@@ -158,6 +158,10 @@ def check_routed_names(site: Site) -> None:
             expect_always(host, (new, "new"), (ledger, "ledger"), (other, 404))
         expect_outcomes("an HTTPRoute", (Request("http://alias.shop.svc.cluster.local", dial=dial), "ledger"))
     expect_outcomes("TCP", (Request("http://db.corp.example:5432"), "ledger"))
+    for host in (API, "facade.shop", "alias.shop", "db.corp.example:5432"):
+        candidates = site.query("eu", "why", host, "--path", "/ledger")["candidates"]
+        expect(f"why {host}", [it["endpoint"]["service"] for it in candidates], ["ledger"])
+    assert "the response is 404" in site.cli("eu", "why", API)
 
     renamed = build_virtual_service("facade", http=rules)
     renamed["spec"]["hosts"] = ["other"]

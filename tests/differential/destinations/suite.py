@@ -25,6 +25,7 @@ GROUPS: Groups[Site] = {
         "different-rules": regions.check_different_rules,
         "subset-fallback": fallback.check_subset,
         "maintenance-page": fallback.check_maintenance_page,
+        "fallback-why": fallback.check_why,
         "fallback-breaker": fallback.check_circuit_breaker,
         "denied-rollout": fallback.check_denied_rollout,
         "flagger": fallback.check_flagger,

@@ -104,7 +104,7 @@ fn render_explanation(RouteExplanation { reply, live, health }: &RouteExplanatio
     };
     let callers = render_authorization(reply);
     let live = live::render_live_split(live.as_ref(), &position.region);
-    let observed = observed::render_observed_traffic(health);
+    let observed = observed::render_observed_traffic(health, &reply.verdict);
     let (region, revision, age) = (position.region, position.revision, format_millis(position.age_ms));
     let text = format!(
         "{observed}{rule}{}\n{callers}\n{rows}{live}catalog of region {region}: revision {revision}, {age} old",

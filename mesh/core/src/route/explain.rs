@@ -12,7 +12,7 @@ use super::{
     build_plan, find_subset, list_fallbacks, plan::is_stand_in,
 };
 use crate::{
-    model::{ClusterId, Endpoint, EndpointId, EndpointState, RegionId, ServiceName, Timestamp, Zone},
+    model::{ClusterId, Endpoint, EndpointId, EndpointState, Protocol, RegionId, ServiceName, Timestamp, Zone},
     rules::{RequestAttributes, RouteBackend},
     view::{ServiceEntry, View},
 };
@@ -82,11 +82,7 @@ pub fn explain_routing<E: HealthObservations>(
     let kept = last.filter(|last| newest.should_keep_previous(last, query.view, &query.source.client));
     let table = kept.unwrap_or(&newest);
     let is_http = target.protocol.is_http();
-    let decision = match is_http {
-        true => table.match_request(request),
-        // Assume TLS, since SNI rules do not apply to other connections.
-        false => table.decide_connection(Some(request.host_without_port())),
-    };
+    let decision = table.decide_sample(target.protocol, request);
     let (mut rule, mut explanation) = (None, RuleExplanation::new());
     match decision {
         RouteDecision::Free => explanation.verdict = explanation.add_with_fallbacks(query, target, "", 1.0, &evidence),
@@ -189,7 +185,8 @@ pub(super) fn compute_backend_shares(
 }
 
 /// Returns the target service with only the endpoints of the target's subset.
-pub(super) fn service_with_subset_endpoints(
+#[must_use]
+pub fn service_with_subset_endpoints(
     view: &View,
     target: &RouteTarget,
     client: &ClientAttributes,
@@ -201,6 +198,19 @@ pub(super) fn service_with_subset_endpoints(
             Some(entry.subset(&subset.labels))
         }
         None => Some(ServiceEntry::clone(entry)),
+    }
+}
+
+impl RouteTable {
+    /// Decides a request or, for an opaque protocol, a connection to the request's host.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decide_sample(&self, protocol: Protocol, request: &RequestAttributes<'_>) -> RouteDecision<'_> {
+        match protocol.is_http() {
+            true => self.match_request(request),
+            // Assume TLS, since SNI rules do not apply to other connections.
+            false => self.decide_connection(Some(request.host_without_port())),
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
 pub use crate::compat::route_matcher::*;
 
 /// The port used when none is given, if the service has it.
-const PORT_DEFAULT: u16 = 80;
+pub(super) const PORT_DEFAULT: u16 = 80;
 
 /// The resolved destination of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -239,7 +239,7 @@ pub(super) fn choose_port(service: &Service, requested: Option<u16>) -> Result<(
     })
 }
 
-fn split_authority(authority: &str) -> Result<(&str, Option<u16>), TargetError> {
+pub(super) fn split_authority(authority: &str) -> Result<(&str, Option<u16>), TargetError> {
     // Check for a bare IP first: the colons of an IPv6 address without brackets are not a port separator.
     if authority.parse::<IpAddr>().is_ok() {
         return Ok((authority, None));

@@ -1,9 +1,13 @@
 //! Implements `isthmus resolve` and `isthmus why` with the same code that serves live traffic.
 
 mod comparison;
+mod host;
 mod url;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mesh::{
     dns,
@@ -69,7 +73,16 @@ impl AdminHandler {
             id: request.destination.clone(),
             hint: "isthmus services lists them",
         };
-        let target = match resolve_target(&request.destination, &view, &source.cluster) {
+        let target = resolve_target(&request.destination, &view, &source.cluster);
+        if matches!(
+            target,
+            Err(TargetError::Unknown(_) | TargetError::Name(_) | TargetError::Address(_))
+        ) && let Some(reply) = Box::pin(self.explain_host(&reading.state, &request, &source)).await?
+        {
+            let position = Some(reading.position);
+            return Ok(pb::WhyReply { position, ..reply });
+        }
+        let target = match target {
             Err(TargetError::Unknown(_) | TargetError::Address(_)) => return Err(not_found()),
             target => check_parsed_field("destination", target)?,
         };
@@ -96,13 +109,17 @@ impl AdminHandler {
         let mut verdict = explanation.verdict.clone();
         verdict.extend(ejected.describe_errors_everywhere(&explanation.rows));
         verdict += &comparison::describe_comparison(&view, &explanation.rows, &ejected.figures);
-        if origin != own {
-            verdict += &format!(
-                "; {own} has only a partial view of {origin}: run the command against that region's registry, too"
-            );
-        }
+        verdict.extend(describe_partial_view(own, origin));
         let caller = self.resolve_caller(&reading.state, &request, &source)?;
-        let reached = list_reached_endpoints(&view, &explanation.rows);
+        let client = source.client.placed_in(&source.locality, &source.cluster);
+        let table = route::RouteTable::compile(&view, &entry, &target, &client);
+        let targets = match table.decide_sample(target.protocol, &question.routing_attributes()) {
+            route::RouteDecision::Rule(rule, _) => list_weighted_targets(rule),
+            route::RouteDecision::Free => vec![&target],
+            route::RouteDecision::Nobody => Vec::new(),
+        };
+        let is_backend = |endpoint: &&Endpoint| targets.iter().any(|it| it.service == endpoint.service);
+        let reached = list_reached_endpoints(&view, &explanation.rows).filter(is_backend);
         let mut candidates = build_candidates(&view, &explanation.rows, &ejected);
         candidates.extend(hidden);
         let call = SimulatedCall {
@@ -113,8 +130,10 @@ impl AdminHandler {
             request: &request,
             sample: &question,
         };
+        let mut admissions = call.authorize_per_endpoint(reached);
+        authorize_fallbacks(&call, &targets, &source, &mut admissions);
         Ok(pb::WhyReply {
-            admissions: call.authorize_per_endpoint(reached),
+            admissions,
             caller: caller.display_name(),
             candidates,
             verdict,
@@ -186,6 +205,87 @@ fn find_endpoint<'a>(view: &'a View, row: &'a route::ExplanationRow) -> Option<&
 fn list_reached_endpoints<'a>(view: &'a View, rows: &'a [route::ExplanationRow]) -> impl Iterator<Item = &'a Endpoint> {
     let reached = rows.iter().filter(|row| row.tier.is_some());
     reached.filter_map(move |row| find_endpoint(view, row))
+}
+
+fn list_weighted_targets(entry: &route::RouteEntry) -> Vec<&route::RouteTarget> {
+    let used = std::iter::zip(entry.rule.action.backends(), &entry.targets).filter(|(it, _)| it.weight > 0);
+    used.filter_map(|(_, target)| target.as_ref()).collect()
+}
+
+/// Evaluates the policies of a rule's backends, and of their fallbacks.
+fn authorize_backends(
+    view: &View,
+    targets: &[&route::RouteTarget],
+    caller: &SimulatedCaller,
+    source: &RouteSource,
+    request: &pb::WhyRequest,
+    rows: &[route::ExplanationRow],
+) -> ApiResult<Vec<pb::Admission>> {
+    let (mut admissions, mut seen) = (Vec::new(), BTreeSet::new());
+    for &target in targets {
+        let request = redirect_request(request, target);
+        let headers = request.headers.iter().map(String::as_str);
+        let sample = SampleRequest::new(&request.destination, &request.method, &request.path, headers);
+        let call = SimulatedCall {
+            view,
+            target,
+            caller,
+            from: &source.locality.region,
+            request: &request,
+            sample: &check_parsed_field("request", sample)?,
+        };
+        if seen.insert((&target.service, target.port)) {
+            let reached = list_reached_endpoints(view, rows).filter(|it| it.service == target.service);
+            admissions.extend(call.authorize_per_endpoint(reached));
+        }
+        authorize_fallbacks(&call, &[target], source, &mut admissions);
+    }
+    Ok(admissions)
+}
+
+/// Adds the verdicts of the fallbacks, also while they are not in use: a denial should show before the outage.
+fn authorize_fallbacks(
+    call: &SimulatedCall<'_>,
+    targets: &[&route::RouteTarget],
+    source: &RouteSource,
+    admissions: &mut Vec<pb::Admission>,
+) {
+    for fallback in targets
+        .iter()
+        .flat_map(|it| route::list_fallbacks(call.view, it, &source.client))
+    {
+        let Some(entry) = route::service_with_subset_endpoints(call.view, &fallback, &source.client) else {
+            continue;
+        };
+        let request = redirect_request(call.request, &fallback);
+        let call = SimulatedCall {
+            target: &fallback,
+            request: &request,
+            ..*call
+        };
+        let judged: BTreeSet<String> = admissions.iter().flat_map(|it| &it.endpoints).cloned().collect();
+        let endpoints = entry.endpoints.values().filter(|it| !judged.contains(it.id.as_str()));
+        for mut admission in call.authorize_per_endpoint(endpoints.map(Arc::as_ref)) {
+            // An empty text means that there are no policies.
+            if !admission.text.is_empty() && admission.verdict != "unknown" {
+                admission.text += &format!(" (fallback {})", fallback.service);
+            }
+            admissions.push(admission);
+        }
+    }
+}
+
+fn redirect_request(request: &pb::WhyRequest, to: &route::RouteTarget) -> pb::WhyRequest {
+    pb::WhyRequest {
+        destination: format!("{}:{}", to.service, to.port),
+        ..request.clone()
+    }
+}
+
+fn describe_partial_view(own: &RegionId, origin: &RegionId) -> Option<String> {
+    (origin != own).then(|| {
+        format!("; {own} has only a partial view of {origin}: run the command against that region's registry, too")
+    })
 }
 
 fn build_candidates(view: &View, rows: &[route::ExplanationRow], ejected: &EjectionCounts) -> Vec<pb::Candidate> {

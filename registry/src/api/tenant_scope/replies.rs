@@ -85,17 +85,17 @@ impl TenantScope {
 
     /// A route that an operator of the region wrote can lead to another tenant's endpoints.
     pub(crate) fn filter_route_explanation(&self, reply: &mut pb::WhyReply) {
-        let mut hidden: Vec<String> = Vec::new();
         reply.candidates.retain(|candidate| {
-            let other = candidate
+            candidate
                 .endpoint
                 .as_ref()
-                .filter(|it| !self.owns_namespace(&it.namespace));
-            hidden.extend(other.map(|endpoint| endpoint.id.clone()));
-            other.is_none()
+                .is_none_or(|it| self.owns_namespace(&it.namespace))
         });
+        // A fallback that is not in use has no candidates, and may be another tenant's too.
+        let endpoints = reply.candidates.iter().filter_map(|it| it.endpoint.as_ref());
+        let shown: Vec<String> = endpoints.map(|it| it.id.clone()).collect();
         reply.admissions.retain_mut(|admission| {
-            admission.endpoints.retain(|id| !hidden.contains(id));
+            admission.endpoints.retain(|id| shown.contains(id));
             !admission.endpoints.is_empty()
         });
         self.redact(&mut reply.verdict);

@@ -30,11 +30,17 @@ pub(super) async fn fetch_destination_health(
 }
 
 /// Formats the traffic and the problems of each service, and the heading of the plan. Empty without services.
-pub(super) fn render_observed_traffic(services: &[ServiceHealth]) -> String {
+pub(super) fn render_observed_traffic(services: &[ServiceHealth], verdict: &str) -> String {
     if services.is_empty() {
         return String::new();
     }
-    let lines = join_items(services.iter().map(describe_traffic), "\n");
+    // A healthy fallback must not hide the outage. The reply has no field for it.
+    let clauses = verdict.lines().flat_map(|line| line.split(": "));
+    let outages = clauses.filter(|it| it.contains(" is down, so its fallback "));
+    let lines = outages
+        .map(|it| format!("! {it}"))
+        .chain(services.iter().map(describe_traffic));
+    let lines = join_items(lines, "\n");
     format!("{lines}{}\n\nplan:\n", format_problem_lines(services))
 }
 

@@ -5,7 +5,7 @@ use crate::{
     model::{Protocol, ServiceName},
     route::{
         ClientAttributes, RouteEntry, RouteTable, RouteTarget,
-        matcher::{may_be_external, parse_host_name},
+        matcher::{PORT_DEFAULT, may_be_external, parse_host_name, split_authority},
     },
     rules::{DestinationRuleSpec, ParsedObject, RouteSet},
     view::View,
@@ -16,6 +16,17 @@ fn has_tls(parsed: &ParsedObject) -> bool {
 }
 
 impl EgressRoutes {
+    /// Returns the HTTP rules, or else the TCP and TLS rules, of an authority that is not a registered service.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn find_host_rules(&self, view: &View, authority: &str) -> Option<(RouteTable, Protocol)> {
+        let (host, port) = split_authority(authority).ok()?;
+        [Protocol::Http, Protocol::Tcp].into_iter().find_map(|protocol| {
+            let table = self.compile_table(view, (host, port.unwrap_or(PORT_DEFAULT), protocol), &self.client);
+            table.has_rules().then_some((table, protocol))
+        })
+    }
+
     /// Compiles the rules for a port of a host that is not a registered service.
     pub(super) fn compile_table(
         &self,

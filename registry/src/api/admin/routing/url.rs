@@ -7,7 +7,7 @@ use http::Uri;
 use mesh::{
     edge::{CompiledGateway, EdgeDecision, EdgeListener, EdgeRule, GatewaySelector, ListenerProtocol, PortProtocol},
     model::{View, WorkloadId},
-    route::{self, ExplanationRow, RouteSource, RouteTarget, SampleRequest},
+    route::{self, RouteSource, RouteTarget, SampleRequest},
     rules::{
         RouteMatch,
         access::{
@@ -19,12 +19,12 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use super::{build_candidates, list_reached_endpoints};
+use super::{authorize_backends, build_candidates, list_weighted_targets};
 use crate::{
     api::{
         admin::{
             AdminHandler,
-            admission::{SimulatedCall, SimulatedCaller},
+            admission::SimulatedCaller,
             ingresses::{self, RegisteredIngress},
         },
         fields::invalid_field,
@@ -227,7 +227,8 @@ impl AdminHandler {
                 let evidence = |target: &RouteTarget| ejected.for_route(&view, &source, target);
                 let explained = route::explain_rule(&view, &source, &[], clock::wall(), &rule.entry, evidence);
                 let forwarded = build_forwarded_request(request, &external, rule, *matched);
-                reply.admissions = authorize_backends(&view, rule, &caller, &source, forwarded, &explained.rows)?;
+                let targets = list_weighted_targets(&rule.entry);
+                reply.admissions = authorize_backends(&view, &targets, &caller, &source, &forwarded, &explained.rows)?;
                 reply.candidates = build_candidates(&view, &explained.rows, &ejected);
                 reply.rule += &format!(": {}", rule.entry.name);
                 (reply.verdict, reply.caller) = (explained.verdict, caller.display_name());
@@ -352,33 +353,4 @@ fn build_forwarded_request(
     forwarded.headers.retain(|header| !is_host(header));
     forwarded.headers.push(format!("host:{host}"));
     forwarded
-}
-
-/// Evaluates the policies of each backend of `rule` for the ingress.
-fn authorize_backends(
-    view: &View,
-    rule: &EdgeRule,
-    caller: &SimulatedCaller,
-    source: &RouteSource,
-    mut request: pb::WhyRequest,
-    rows: &[ExplanationRow],
-) -> ApiResult<Vec<pb::Admission>> {
-    let (mut admissions, mut seen) = (Vec::new(), BTreeSet::new());
-    let targets = rule.entry.targets.iter().flatten();
-    for target in targets.filter(|it| seen.insert((it.service.clone(), it.port))) {
-        request.destination = format!("{}:{}", target.service, target.port);
-        let headers = request.headers.iter().map(String::as_str);
-        let sample = SampleRequest::new(&request.destination, &request.method, &request.path, headers);
-        let call = SimulatedCall {
-            view,
-            target,
-            caller,
-            from: &source.locality.region,
-            request: &request,
-            sample: &check_parsed_field("request", sample)?,
-        };
-        let reached = list_reached_endpoints(view, rows).filter(|it| it.service == target.service);
-        admissions.extend(call.authorize_per_endpoint(reached));
-    }
-    Ok(admissions)
 }
