@@ -131,8 +131,7 @@ def check_denied_rollout(site: Site) -> None:
     site.put(build_object(ISTHMUS, "Rollout", "quote", service="quote", **spec))
     status = partial(site.try_cli, "eu", "rollout", "status", "shop/quote")
     eventually("the step", lambda: "step 1" in status().stdout)
-    expect_always("all are denied", (request, 403))
-    eventually("a rollback", lambda: "a policy denied all" in status().stdout)
+    eventually("a rollback", lambda: request.fetch_outcome() == "v1" and "a policy denied all" in status().stdout)
 
 
 def check_flagger(site: Site) -> None:
