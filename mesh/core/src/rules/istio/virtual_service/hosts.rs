@@ -8,6 +8,9 @@ use crate::{
     rules::{RouteParent, RuleHost, SpecField, access::is_root_namespace, read_host},
 };
 
+/// Top-level domains that are unlikely names of a namespace, unlike `dev` or `shop`.
+const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
+
 /// Returns the hosts that proxies apply the rules to.
 pub(super) fn read_hosts(hosts: &SpecField<'_>, own: &Namespace, is_for_mesh: bool) -> Vec<RuleHost> {
     let mut read: Vec<RuleHost> = Vec::new();
@@ -37,7 +40,21 @@ pub(super) fn warn_other_namespaces(hosts: &SpecField<'_>, parents: &[RouteParen
         true => strip_service_suffix(name) == format!("*.{own}"),
         false => is_root_namespace(own),
     };
+    // Only the catalog can tell `example.com` from the service `example` in the namespace `com`.
+    let has_two_labels = |name: &str| {
+        let mut written = hosts.items().into_iter().filter_map(|it| it.text());
+        written.any(|it| it.trim_end_matches('.').eq_ignore_ascii_case(name))
+    };
     let warning = parents.iter().find_map(|parent| match &parent.host {
+        RuleHost::Service(service) if service.namespace() != own && has_two_labels(&service.to_string()) => {
+            let other = service.namespace();
+            (!PUBLIC_DOMAINS.contains(&other.as_str())).then(|| {
+                format!(
+                    "names {service}: if that is a service and not an external host, only clients in {own} use these \
+                 rules; to apply them to all clients, move them to {other}"
+                )
+            })
+        }
         RuleHost::Service(service) if service.namespace() != own => Some(format!(
             "names {service}, in another namespace: only clients in {own} use these rules; to apply them to all \
              clients, move them to {}",

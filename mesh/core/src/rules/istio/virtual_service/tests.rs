@@ -414,6 +414,21 @@ fn gateway_only_rules_apply_to_no_service() {
 }
 
 #[test]
+fn external_host_with_two_labels_is_not_taken_for_another_namespace() {
+    let build = |host: &str| {
+        build_virtual_service(&json!({"hosts": [host], "http": [{"route": [{"destination": {"host": "pay"}}]}]}))
+    };
+    assert!(collect_findings(&build("example.com")).is_empty());
+    assert_finding(&build("example.dev"), "warned", "spec.hosts", "if that is a service");
+    assert_finding(
+        &build("example.com.svc.cluster.local"),
+        "warned",
+        "spec.hosts",
+        "in another namespace",
+    );
+}
+
+#[test]
 fn rules_for_other_namespace_apply_only_to_local_clients() {
     let http = json!([{"route": [{"destination": {"host": "pay.site"}}]}]);
     let object = build_virtual_service(&json!({"hosts": ["pay.site"], "http": http}));
