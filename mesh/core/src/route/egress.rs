@@ -148,7 +148,7 @@ impl EgressRoutes {
                 !names_clients,
             )
         });
-        let attached = entry_routes::attach_to_entries(view);
+        let attached = entry_routes::attach_to_entries(view, client);
         for parsed in objects.into_iter().chain(&attached) {
             routes_for_client.add_rule(view, parsed);
         }

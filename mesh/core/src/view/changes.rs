@@ -76,6 +76,10 @@ impl View {
         is_same_version && self.next_exception_expiry == other.next_exception_expiry || self.has_same_objects(other)
     }
 
+    pub(crate) fn has_same_tenants(&self, other: &Self) -> bool {
+        self.tenants.ptr_eq(&other.tenants) || self.tenants.values().eq(other.tenants.values())
+    }
+
     /// Call it for the old and for the new version of an object.
     pub(super) fn record_object_change(&mut self, parsed: &ParsedObject) {
         let is_for_ingress = |routes: &RouteSet| {

@@ -121,6 +121,10 @@ impl TenantScope {
                 .cloned()
                 .collect();
         }
+        // Proxies confine these parents to the tenant, whose operator an earlier release allowed to write them.
+        if let Some(Spec::Routes(routes)) = stored.as_mut().map(|it| &mut it.rule) {
+            routes.entry_parents = Default::default();
+        }
         if stored.is_some_and(|it| !self.is_private(&it.rule) && self.check_spec(&it.rule).is_err()) {
             let problem =
                 "the stored version affects other tenants, so only an operator of the whole region may change it";

@@ -76,7 +76,9 @@ impl EgressRoutesCache {
         let (client, last) = (self.client.load(), self.compiled.load());
         let routes = match last.as_ref().filter(|last| Arc::ptr_eq(&last.client, &client)) {
             Some(last) if Arc::ptr_eq(&last.view, view) => return Arc::clone(last),
-            Some(last) if last.view.has_same_mesh_objects(view) => Arc::clone(&last.routes),
+            Some(last) if last.view.has_same_mesh_objects(view) && last.view.has_same_tenants(view) => {
+                Arc::clone(&last.routes)
+            }
             _ => Arc::new(EgressRoutes::compile(view, &client)),
         };
         let compiled = Arc::new(CompiledRoutes {

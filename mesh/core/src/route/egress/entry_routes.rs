@@ -4,12 +4,14 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use crate::{
-    rules::{ParsedObject, RouteMatch, RouteParent, RouteRule, RouteSet, RuleHost, Spec},
+    model::Namespace,
+    route::ClientAttributes,
+    rules::{ParsedObject, RouteMatch, RouteParent, RouteRule, RouteSet, RuleHost, Spec, access::is_root_namespace},
     view::View,
 };
 
 /// Returns one object for each ServiceEntry that has routes. It has the ID of the oldest route.
-pub(super) fn attach_to_entries(view: &View) -> Vec<Arc<ParsedObject>> {
+pub(super) fn attach_to_entries(view: &View, client: &ClientAttributes) -> Vec<Arc<ParsedObject>> {
     let attached = view
         .local_objects()
         .filter(|it| it.rule.routes().is_some_and(|routes| !routes.entry_parents.is_empty()));
@@ -17,6 +19,9 @@ pub(super) fn attach_to_entries(view: &View) -> Vec<Arc<ParsedObject>> {
     for parsed in ParsedObject::oldest_first(attached) {
         let Spec::Routes(routes) = &parsed.rule else { continue };
         let id = &parsed.object.id;
+        if crosses_tenant(view, id.namespace(), routes, client) {
+            continue;
+        }
         for (name, port) in &routes.entry_parents {
             let (oldest, rules) = by_entry.entry((id.namespace(), name)).or_insert((parsed, Vec::new()));
             for mut rule in routes.rules.iter().flat_map(|rule| split_matches(rule, *port)) {
@@ -31,6 +36,22 @@ pub(super) fn attach_to_entries(view: &View) -> Vec<Arc<ParsedObject>> {
         .into_iter()
         .filter_map(|((_, name), (oldest, rules))| build_routes(view, name, oldest, rules))
         .collect()
+}
+
+/// Whether a route in a tenant's namespace would act on an outside client, or lead to another tenant. Earlier releases
+/// ignored these parents, so they let a tenant's operator store such a route.
+fn crosses_tenant(view: &View, owner: &Namespace, routes: &RouteSet, client: &ClientAttributes) -> bool {
+    let find_tenant = |it: &Namespace| {
+        view.tenant_of(it)
+            .filter(|_| !is_root_namespace(it))
+            .map(|tenant| &tenant.id)
+    };
+    let Some(tenant) = find_tenant(owner) else {
+        return false;
+    };
+    let hosts = routes.rules.iter().flat_map(|rule| rule.destination_hosts());
+    let mut reached = hosts.filter_map(|host| find_tenant(host.service()?.namespace()));
+    reached.any(|it| it != tenant) || client.namespace.as_ref().and_then(find_tenant) != Some(tenant)
 }
 
 /// Returns a rule for each match, because the Gateway API orders matches one by one.
