@@ -20,6 +20,7 @@ mod pages;
 mod rate_limit_service;
 mod reload;
 mod run;
+mod secrets;
 pub mod shared;
 pub mod spiffe;
 pub mod telemetry;

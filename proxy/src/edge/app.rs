@@ -39,6 +39,7 @@ use crate::{
     http::memory::MemoryBudget,
     outbound::OutboundProxy,
     pages::{DrainSignal, ProxyAdminListeners},
+    secrets::ca_history::CaSecretHistory,
 };
 
 const INDEX_PAGE: &str = "\
@@ -108,6 +109,7 @@ async fn start_components(
     runtime
         .telemetry
         .report_unrouted_as(config.selector().local_reply_service());
+    let secrets = CaSecretHistory::wrap(secrets, &config.proxy.data_dir);
     let state = Arc::new(build_edge_state(&config, runtime, &health));
     let runtime = &state.runtime;
     persist_maintenance(runtime, &config.proxy.data_dir);

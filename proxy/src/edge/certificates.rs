@@ -1,9 +1,7 @@
 //! The certificates that the edge presents and trusts. One task follows their Secrets and files, and handshakes read an
 //! immutable snapshot, so a reload affects no open connection.
 
-mod credentials;
 mod loader;
-mod source;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,12 +19,10 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use tokio::sync::{Notify, futures::Notified};
 
-use self::credentials::Credentials;
-pub use self::source::{SecretData, SecretDirectory, SecretSource, SecretUpdates};
-pub(super) use self::{
-    credentials::{Authorities, CRYPTO_PROVIDER},
-    loader::CertificateLoader,
-};
+pub(super) use self::loader::CertificateLoader;
+use crate::secrets::credentials::{self, Credentials};
+pub(super) use crate::secrets::credentials::{Authorities, CRYPTO_PROVIDER};
+pub use crate::secrets::source::{SecretData, SecretDirectory, SecretSource, SecretUpdates};
 
 /// A Secret or a set of files that is watched as one.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +66,7 @@ pub(super) struct CertificateSnapshot {
     pub(super) generation: u64,
     /// Has an entry once the source has answered, also for a Secret that does not exist.
     loaded: BTreeMap<CredentialOrigin, Arc<Credentials>>,
-    /// Those that have held a CA since their watch began.
+    /// Those that have held a CA, also before a restart.
     seen_authorities: BTreeSet<CredentialOrigin>,
     /// Those of all listeners that verify clients.
     validations: Vec<Arc<ClientValidation>>,
@@ -142,6 +138,13 @@ impl CertificateSnapshot {
         let main = main.map(|name| CaCertificates::Secret(NamespacedName::new(secret.namespace.clone(), name)));
         let has_ca = |names: &[CaCertificates]| !self.authorities(names).certificates.is_empty();
         let lists = self.validations.iter().map(|it| it.authorities.as_slice());
+        // From `caCertCredentialName`.
+        if lists
+            .clone()
+            .any(|names| matches!(names, [CaCertificates::Secret(only)] if only == secret))
+        {
+            return false;
+        }
         let mut lists = lists
             .filter(|names| main.as_ref().is_some_and(|main| names.contains(main)))
             .peekable();

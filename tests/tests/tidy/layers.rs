@@ -31,7 +31,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "proxy/src",
-        "addresses alt_names child error http local_grpc spiffe telemetry inbound outbound rate_limit_service config \
+        "addresses alt_names child error http local_grpc secrets spiffe telemetry inbound outbound rate_limit_service config \
          agent reload consul fuzz pages app run shared edge",
     ),
     (

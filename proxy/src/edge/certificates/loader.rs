@@ -19,10 +19,8 @@ use mesh::{
 use tokio::{sync::watch, time::MissedTickBehavior};
 use tracing::{info, warn};
 
-use super::{
-    CertificateSnapshot, CertificateStore, CredentialOrigin, SecretData, SecretSource, SecretUpdates,
-    credentials::Credentials, source::watch_files,
-};
+use super::{CertificateSnapshot, CertificateStore, CredentialOrigin, SecretData, SecretSource, SecretUpdates};
+use crate::secrets::{credentials::Credentials, source::watch_files};
 
 /// How often certificates are compared with the clock and the routes.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
@@ -143,6 +141,10 @@ impl CertificateLoader {
     }
 
     fn apply_version(&mut self, origin: CredentialOrigin, data: Option<SecretData>) {
+        // This is how `CaSecretHistory` reports a deletion.
+        if data.as_ref().is_some_and(SecretData::is_empty) {
+            self.snapshot.seen_authorities.insert(origin.clone());
+        }
         let data = data.unwrap_or_default();
         let next = self
             .snapshot

@@ -73,6 +73,14 @@ def check_separate_ca(site: Site) -> None:
     secret.mkdir()
     shutil.copy(separate, secret / "cacert")
     expect_clients(site, url, [new], [old, lost])
+    secret.rename(secret.with_name("partners-ca"))
+    site.restart_istio_ingress()
+    for client in (old, new):
+        site.curl(url, *present(client)).expect_status(0)
+    named = serve(site, "suppliers", [bundled], caCertCredentialName="partners-ca")
+    expect_clients(site, named, [new], [old])
+    shutil.copytree(secret.with_name("partners-ca"), secret)
+    expect_clients(site, url, [new], [old])
 
 
 def check_revoked_client(site: Site) -> None:

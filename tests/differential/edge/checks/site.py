@@ -96,6 +96,10 @@ class Site:
         settings = f'workload.labels = {{istio = "ingressgateway"}}\ningress.certificates = "{secrets}"'
         self._istio_ingress = self._istio_ingress or self.lab.start_ingress("eu", "istio", NAMESPACE, settings)
 
+    def restart_istio_ingress(self) -> None:
+        assert self._istio_ingress
+        self.lab.restart(self._istio_ingress)
+
     def curl(self, url: str, *options: object) -> Response:
         command = ["curl", *map(str, options), url]
         common = ["--silent", "--max-time", 30, "--cacert", self.lab.authority.file]

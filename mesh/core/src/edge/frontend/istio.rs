@@ -99,7 +99,10 @@ impl Frontend {
             let file = server.ca_file.clone().map(CaCertificates::File);
             Arc::new(ClientValidation {
                 mode,
-                authorities: secrets.map(CaCertificates::Secret).chain(file).collect(),
+                authorities: match server.ca_secret.as_deref() {
+                    Some(name) => vec![CaCertificates::Secret(secret(name))],
+                    None => secrets.map(CaCertificates::Secret).chain(file).collect(),
+                },
                 subject_alt_names: server.subject_alt_names.clone(),
             })
         });

@@ -25,6 +25,9 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
     let tests_claims = |rule: &RouteRule| rule.matches.iter().any(|it| !it.claims.is_empty());
     let what = match &parsed.rule {
         Spec::Gateway(gateway) if gateway.listeners.iter().any(has_mode) => "a tls-terminate-mode",
+        Spec::IstioGateway(gateway) if gateway.servers.iter().any(|it| it.ca_secret.is_some()) => {
+            "a server with caCertCredentialName"
+        }
         Spec::ListenerSet(set) if set.listeners.iter().any(has_mode) => "a tls-terminate-mode",
         Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => "a wildcard for services",
         Spec::Destinations(rule)

@@ -24,8 +24,7 @@ const TLS_MODES: [&str; 6] = [
 ];
 const TLS_VERSIONS: [&str; 5] = ["TLS_AUTO", "TLSV1_0", "TLSV1_1", "TLSV1_2", "TLSV1_3"];
 /// Settings that restrict clients or select certificates in ways that are not supported.
-const UNSUPPORTED_TLS_FIELDS: [&str; 5] = [
-    "caCertCredentialName",
+const UNSUPPORTED_TLS_FIELDS: [&str; 4] = [
     "caCrl",
     "tlsCertificates",
     "verifyCertificateHash",
@@ -85,6 +84,7 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
         files: None,
         client_certificates: None,
         ca_file: None,
+        ca_secret: None,
         subject_alt_names: Vec::new(),
         requires_tls13: false,
     };
@@ -158,6 +158,15 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
         }
         read.credential_names.push(name.text()?.into());
     }
+    if let Some(name) = tls.get("caCertCredentialName").present() {
+        if ObjectId::check_name(name.text()?).is_err() {
+            return skip_server(server, &name, "is not the name of a Secret");
+        }
+        if tls.get("mode").text() == Some("SIMPLE") {
+            return skip_server(server, &name, "needs the mode MUTUAL or OPTIONAL_MUTUAL");
+        }
+        read.ca_secret = name.text().map(Box::from);
+    }
     // As in Istio, a Secret takes precedence over files.
     if names.is_empty() {
         let Some((certificate, key)) = files else {
@@ -177,7 +186,7 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
         Some("OPTIONAL_MUTUAL") => Some(ClientCertificateMode::Optional),
         _ => None,
     };
-    if read.client_certificates.is_some() && names.is_empty() && read.ca_file.is_none() {
+    if read.client_certificates.is_some() && names.is_empty() && read.ca_file.is_none() && read.ca_secret.is_none() {
         return skip_server(server, tls, "has no caCertificates to verify clients with");
     }
     read.subject_alt_names = tls.get("subjectAltNames").read_items(|it| it.text().map(Box::from));

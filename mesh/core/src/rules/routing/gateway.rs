@@ -272,6 +272,8 @@ pub struct IstioServer {
     pub files: Option<CertificateRef>,
     pub client_certificates: Option<ClientCertificateMode>,
     pub ca_file: Option<Arc<str>>,
+    /// `caCertCredentialName`, which replaces all other CAs.
+    pub(crate) ca_secret: Option<Box<str>>,
     pub subject_alt_names: Vec<Box<str>>,
     pub requires_tls13: bool,
 }

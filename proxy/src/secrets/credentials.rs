@@ -15,9 +15,9 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 use thiserror::Error;
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
-use super::SecretData;
+use super::source::SecretData;
 
-pub(in crate::edge) static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+pub(crate) static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = aws_lc_rs::default_provider();
     // AES-128 with SHA-256 costs the least, and is also the first choice of browsers.
     let preferred = [
@@ -33,7 +33,7 @@ pub(in crate::edge) static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = Lazy
 
 /// Why a version of a Secret is not used. The text never quotes its contents.
 #[derive(Clone, Debug, Error, PartialEq)]
-pub(super) enum CredentialError {
+pub(crate) enum CredentialError {
     #[error("{0} is missing, unreadable, incomplete or not PEM of the right kind")]
     Pem(&'static str),
     #[error("tls.key does not match tls.crt, or has an unsupported type: {0}")]
@@ -48,15 +48,15 @@ pub(super) enum CredentialError {
 
 /// The CAs that issue client certificates, and what they have revoked.
 #[derive(Clone, Debug, Default)]
-pub(in crate::edge) struct Authorities {
-    pub(in crate::edge) certificates: Vec<CertificateDer<'static>>,
+pub(crate) struct Authorities {
+    pub(crate) certificates: Vec<CertificateDer<'static>>,
     /// Issuers and serial numbers. The lists come from the same Secret as the CAs, so their signatures add nothing.
-    pub(in crate::edge) revocations: HashSet<(Vec<u8>, Vec<u8>)>,
+    pub(crate) revocations: HashSet<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Authorities {
     /// Whether a certificate is revoked, or one of the listed CAs above it.
-    pub(in crate::edge) fn is_revoked(&self, der: &[u8]) -> bool {
+    pub(crate) fn is_revoked(&self, der: &[u8]) -> bool {
         if self.revocations.is_empty() {
             return false;
         }
@@ -75,22 +75,22 @@ impl Authorities {
 
 /// What is in use from one Secret or set of files.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Credentials {
-    pub(super) key_pair: Option<Arc<CertifiedKey>>,
-    pub(super) authorities: Authorities,
+pub(crate) struct Credentials {
+    pub(crate) key_pair: Option<Arc<CertifiedKey>>,
+    pub(crate) authorities: Authorities,
     /// What is wrong with the newest version.
-    pub(super) error: Option<CredentialError>,
+    pub(crate) error: Option<CredentialError>,
     /// The last pair that could be parsed. It may wait for its validity to begin, or for a listener with its name.
     newest: Option<Arc<CertifiedKey>>,
 }
 
 impl Credentials {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.key_pair.is_none() && self.authorities.certificates.is_empty()
     }
 
     /// Puts the newest pair in use, unless clients of `hosts` would refuse it and accept the current one.
-    pub(super) fn select_key_pair(&mut self, hosts: impl FnOnce() -> Vec<String>, now: Timestamp) {
+    pub(crate) fn select_key_pair(&mut self, hosts: impl FnOnce() -> Vec<String>, now: Timestamp) {
         let mut defect = self
             .newest
             .as_ref()
@@ -115,7 +115,7 @@ impl Credentials {
     }
 
     /// Parses a new version of the Secret. Call [`Self::select_key_pair`] afterwards.
-    pub(super) fn with_version(&self, data: &SecretData) -> Self {
+    pub(crate) fn with_version(&self, data: &SecretData) -> Self {
         let (key_pair, authorities) = (parse_key_pair(data), parse_authorities(data));
         let is_new = |new: &&Option<Arc<CertifiedKey>>| {
             new.as_ref().map(|pair| &pair.cert) != self.newest.as_ref().map(|pair| &pair.cert)
@@ -141,7 +141,7 @@ fn check_validity(pair: &CertifiedKey, now: Timestamp) -> Result<(), CredentialE
     }
 }
 
-pub(in crate::edge) fn is_valid_at(pair: &CertifiedKey, now: Timestamp) -> bool {
+pub(crate) fn is_valid_at(pair: &CertifiedKey, now: Timestamp) -> bool {
     check_validity(pair, now).is_ok()
 }
 

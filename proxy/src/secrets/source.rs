@@ -1,4 +1,4 @@
-//! Where the edge gets its Secrets. They never pass through the registry, because every workload can read the catalog.
+//! Where a proxy gets its Secrets. They never pass through the registry, because every workload can read the catalog.
 
 use std::{collections::BTreeMap, io, path::PathBuf, time::Duration};
 
@@ -16,7 +16,7 @@ pub type SecretData = BTreeMap<String, Vec<u8>>;
 /// The versions of one Secret. `None` means that it does not exist.
 pub type SecretUpdates = BoxStream<'static, Option<SecretData>>;
 
-/// Delivers the Secrets that a Gateway refers to.
+/// Delivers the Secrets that a Gateway or DestinationRule refers to.
 pub trait SecretSource: Send + Sync + 'static {
     /// Watches one Secret until the stream is dropped. The stream yields the current version first, and then each
     /// change; repeating a version is harmless. While the source is unreachable it yields nothing, so that the last
@@ -51,7 +51,7 @@ impl SecretSource for SecretDirectory {
 }
 
 /// Watches files as one Secret, each under its key. The Secret is absent if all of them are.
-pub(super) fn watch_files(files: Vec<(&'static str, PathBuf)>) -> SecretUpdates {
+pub(crate) fn watch_files(files: Vec<(&'static str, PathBuf)>) -> SecretUpdates {
     let watch = FileWatch { files, last: None };
     let updates = futures_util::stream::unfold(watch, |mut watch| async move {
         let version = watch.next_version().await;
