@@ -10,13 +10,14 @@ pub(crate) mod launch;
 mod pod;
 mod reload;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, sync::Arc};
 
 use mesh::{
     ops::{LogFormat, init_log},
     renew::ObtainIdentityError,
     runtime::{ExitPolicy, Shutdown, TaskSupervisor},
 };
+use proxy::edge::{SecretSource, SecretUpdates};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{config::parse_proxy_config, hot_restart::run_restartable, reload::ReloadableConfig};
@@ -105,6 +106,15 @@ pub(crate) async fn run_proxy(args: ProxyArgs) -> CliResult<ExitCode> {
     run_restartable("proxy", &identity, &stop, proxy).await
 }
 
+/// The Secrets that the pod's service account may read.
+struct PodSecretSource;
+
+impl SecretSource for PodSecretSource {
+    fn watch(&self, namespace: &str, name: &str) -> SecretUpdates {
+        kubernetes::secrets::connect_and_watch(namespace, name)
+    }
+}
+
 async fn serve_proxy(
     file: ReloadableConfig<proxy::Config>,
     config: proxy::Config,
@@ -112,7 +122,11 @@ async fn serve_proxy(
     stop: Shutdown,
 ) -> CliResult<ExitCode> {
     let hangup = signal(SignalKind::hangup())?;
-    let running = match proxy::start(config, stop.clone()).await {
+    let started = match config.identity.pod.is_some() {
+        true => proxy::start_with_secrets(config, Arc::new(PodSecretSource), stop.clone()).await,
+        false => proxy::start(config, stop.clone()).await,
+    };
+    let running = match started {
         Err(proxy::Error::Identity(ObtainIdentityError::Stopped)) => return Ok(ExitCode::SUCCESS),
         started => started.or_fail()?,
     };

@@ -1,16 +1,19 @@
-//! Reads the Secrets that Gateways refer to. Each is watched alone, so that a Role can limit the reader to their names.
+//! Reads the Secrets that rules refer to. Each is watched alone, so that a Role can limit the reader to their names.
 
 use std::{collections::BTreeMap, fmt};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use futures_util::{StreamExt, stream::BoxStream};
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use k8s_openapi::api::core::v1::Secret;
 use kube::{
     Client,
     core::{ApiResource, DynamicObject},
 };
 
-use crate::watch::watch_named_object;
+use crate::watch::{connect_api_server, watch_named_object};
 
 /// The decoded `data` of a Secret.
 pub type SecretData = BTreeMap<String, Vec<u8>>;
@@ -34,6 +37,23 @@ impl ClusterSecrets {
         let versions = watch_named_object(&self.client, &ApiResource::erase::<Secret>(&()), namespace, name);
         versions.map(|secret| secret.as_ref().map(decode_data)).boxed()
     }
+}
+
+/// Like [`ClusterSecrets::watch`], with a client of its own, so that a sidecar without Secrets needs none.
+#[doc(hidden)]
+#[must_use]
+pub fn connect_and_watch(namespace: &str, name: &str) -> BoxStream<'static, Option<SecretData>> {
+    let (namespace, name) = (namespace.to_owned(), name.to_owned());
+    let connect = async move {
+        match connect_api_server().await {
+            Ok(client) => ClusterSecrets::new(client).watch(&namespace, &name),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read Secret {namespace}/{name}; check automountServiceAccountToken");
+                stream::iter([None]).boxed()
+            }
+        }
+    };
+    stream::once(connect).flatten().boxed()
 }
 
 impl fmt::Debug for ClusterSecrets {

@@ -10,6 +10,7 @@ use mesh::{
     dns,
     net::own_address::AddressMonitor,
     ops::MetricsRegistry,
+    route::CredentialUser,
     runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
     subscribe::{EndpointIds, TrafficSource, attach, prepare_takeover},
 };
@@ -34,6 +35,10 @@ use crate::{
     },
     pages::{self, DrainSignal, ProxyAdminListeners},
     reload::{self, LiveConfig, pod_state::PodStateTracker, service_selector},
+    secrets::{
+        ca_history::CaSecretHistory,
+        source::{SecretDirectory, SecretSource},
+    },
     telemetry::ProxyTelemetry,
 };
 
@@ -50,7 +55,19 @@ pub(crate) struct MemoryBudgets {
 /// # Errors
 /// Fails if a port is in use or a certificate is permanently unavailable. Nothing is left running.
 pub async fn start(config: Config, stop: Shutdown) -> Result<Running, Error> {
-    let running = start_with_budgets(config, stop, MemoryBudgets::default()).await?;
+    let secrets = SecretDirectory::new(config.data_dir.join("certificates"));
+    Box::pin(start_with_secrets(config, Arc::new(secrets), stop)).await
+}
+
+/// Like [`start`], with another source of Secrets than `<data_dir>/certificates`.
+#[doc(hidden)]
+pub async fn start_with_secrets(
+    config: Config,
+    secrets: Arc<dyn SecretSource>,
+    stop: Shutdown,
+) -> Result<Running, Error> {
+    let secrets = CaSecretHistory::wrap(secrets, &config.data_dir);
+    let running = start_with_budgets(config, Some(secrets), stop, MemoryBudgets::default()).await?;
     running.metrics.add_process_metrics();
     Ok(running)
 }
@@ -58,13 +75,18 @@ pub async fn start(config: Config, stop: Shutdown) -> Result<Running, Error> {
 /// Starts a proxy that shares memory budgets with others in the same process.
 pub(crate) fn start_with_budgets(
     config: Config,
+    secrets: Option<Arc<dyn SecretSource>>,
     stop: Shutdown,
     budgets: MemoryBudgets,
 ) -> BoxFuture<'static, Result<Running, Error>> {
     // Boxed, so that the data path is compiled in this crate: an `async fn` is compiled by each crate that awaits it.
     Box::pin(async move {
         let tasks = TaskSupervisor::new(Shutdown::default());
-        stop_if_failed(start_components(config, stop, tasks.clone(), budgets).await, &tasks).await
+        stop_if_failed(
+            start_components(config, secrets, stop, tasks.clone(), budgets).await,
+            &tasks,
+        )
+        .await
     })
 }
 
@@ -76,6 +98,7 @@ fn build_traffic_source(telemetry: &Arc<ProxyTelemetry>, inbound: &InboundProxy)
 
 async fn start_components(
     mut config: Config,
+    secrets: Option<Arc<dyn SecretSource>>,
     shutdown: Shutdown,
     tasks: TaskSupervisor,
     budgets: MemoryBudgets,
@@ -130,7 +153,12 @@ async fn start_components(
             inbound_port: inbound.address().port(),
         }
     });
+    let user = match config.egress_gateway {
+        Some(_) => CredentialUser::Gateway,
+        None => CredentialUser::Sidecar,
+    };
     let deps = outbound::OutboundDeps {
+        secrets: secrets.map(|source| (source, user)),
         pod_dialer,
         ..runtime.outbound_deps(&config, labels, budgets.outbound, &outbound_side)
     };

@@ -30,7 +30,7 @@ mod testing;
 use mesh::net::{http_client as client, roots};
 
 pub use addresses::Addresses;
-pub use app::{ProxyExit, Running, start};
+pub use app::{ProxyExit, Running, start, start_with_secrets};
 pub use config::Config;
 pub use error::Error;
 pub use reload::{LiveConfig, is_live};

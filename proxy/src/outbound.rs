@@ -32,7 +32,7 @@ use mesh::{
     model::{Labels, Namespace, PodAddresses, ServiceName},
     net::listen::{AcceptedConnection, BoundedAcceptor, ListenError, listen_tcp as bind},
     ops::MetricsRegistry,
-    route::{LiveClient, RouteExplanation, RouteSource, SampleRequest},
+    route::{CredentialUser, LiveClient, RouteExplanation, RouteSource, SampleRequest},
     runtime::{DrainTracker, ExitPolicy, Shutdown, TaskSupervisor, WorkerPool, clock},
     subscribe::{EndpointLoader, UsageReporter, demand::EndpointsNotLoaded},
 };
@@ -49,6 +49,7 @@ use self::{
         state::{OutboundMetrics, OutboundState, OutboundWorker},
     },
     upstream::{
+        client_credentials::ClientCredentials,
         dial::{TrackedGateway, UpstreamDialer},
         endpoint::RouteEndpoint,
         health::{EjectionCounters, HealthTracker},
@@ -57,6 +58,7 @@ use self::{
 };
 use crate::{
     http::{keepalive::KeepAliveConfig, memory::MemoryBudget, task_pool::TaskPool},
+    secrets::source::SecretSource,
     telemetry::ProxyTelemetry,
 };
 
@@ -83,6 +85,8 @@ pub struct OutboundDeps {
     pub pods: PodAddresses,
     /// Connects to pods that the view does not know. `None` outside Kubernetes.
     pub(crate) pod_dialer: Option<PodAddressDialer>,
+    /// Delivers the Secrets that DestinationRules name.
+    pub(crate) secrets: Option<(Arc<dyn SecretSource>, CredentialUser)>,
     pub telemetry: Arc<ProxyTelemetry>,
     pub tasks: TaskSupervisor,
     pub workers: WorkerPool,
@@ -400,14 +404,22 @@ fn build_outbound_state(
         metrics: deps.metrics.clone(),
         telemetry: Arc::clone(&deps.telemetry),
     };
+    let credentials = deps.secrets.map(|(source, user)| ClientCredentials {
+        source,
+        user,
+        client: builder.client.clone(),
+        views: views.clone(),
+        tasks: deps.tasks.clone(),
+        watches: parking_lot::Mutex::default(),
+    });
     let pool = ConnectionPoolContext {
         dialer: UpstreamDialer {
-            identity: deps.identity,
+            identity: deps.identity.clone(),
             views: views.clone(),
             timeout: settings.connect_timeout,
             health: Arc::clone(&health),
             records_failures: true,
-            direct_tls: Arc::default(),
+            direct_tls: Arc::new(DirectTlsConfigs::new(deps.identity, credentials)),
         },
         connections: upstream::open_connections::OpenConnections::default(),
         tasks: deps.tasks.clone(),

@@ -352,7 +352,7 @@ impl SharedProxy {
         sender: &watch::Sender<Option<Arc<PodProxy>>>,
     ) -> Result<(), Error> {
         let stop = self.0.proxies_stop.child();
-        let mut starting = app::start_with_budgets(config, stop.clone(), self.0.memory_budgets.clone());
+        let mut starting = app::start_with_budgets(config, None, stop.clone(), self.0.memory_budgets.clone());
         let running = tokio::select! {
             started = &mut starting => started?,
             () = pod.gone.triggered() => {

@@ -398,6 +398,7 @@ impl ProxyTestMesh {
             &self.metrics,
         );
         let deps = outbound::OutboundDeps {
+            secrets: None,
             pod_dialer: self.pod_dialer.take(),
             pods: mesh::model::PodAddresses::new(ClusterId::parse("eu").unwrap(), 0),
             memory: MemoryBudget::default(),

@@ -6,6 +6,7 @@
 pub mod balance;
 mod client;
 mod cluster_ip;
+mod credential;
 mod delivery;
 mod destination;
 mod egress;
@@ -32,6 +33,8 @@ pub mod what_if;
 
 pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::{build_cluster_ip_entry, may_dial_cluster_ip, may_require_mutual_tls};
+#[doc(hidden)]
+pub use credential::CredentialUser;
 #[doc(hidden)]
 pub use delivery::{Recipients, RuleDelivery};
 pub(crate) use destination::ExternalResolver;

@@ -65,7 +65,7 @@ pub use routing::locality::{
 };
 pub use routing::policy::{
     ClientTlsSettings, ConnectionPoolSettings, ConsistentHashKey, HedgeDelay, LbAlgorithm, LoadBalancerSettings,
-    OutlierDetectionSettings, PortTrafficPolicies, RetryBudgetSettings, TrafficPolicy,
+    OutlierDetectionSettings, PortTrafficPolicies, RetryBudgetSettings, TlsCredential, TrafficPolicy,
 };
 pub use routing::routes::{
     BasisPoints, CorsPolicy, DirectResponse, FaultInjection, HttpRedirect, InjectedError, PathChange, RequestMirror,

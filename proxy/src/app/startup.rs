@@ -131,6 +131,7 @@ impl WorkloadRuntime {
         let namespace = &config.workload.namespace;
         OutboundDeps {
             pod_dialer: None,
+            secrets: None,
             pods: self.pods.clone(),
             demand: self.demand.clone(),
             identity: self.identity.clone(),

@@ -9,6 +9,7 @@ use mesh::{
     edge::{CompiledGateway, EdgePort, PortProtocol},
     model::{EndpointState, Labels},
     ops::MetricsRegistry,
+    route::CredentialUser,
     runtime::{
         ExitPolicy, Readiness, Shutdown, TaskSupervisor,
         handover::{self, HANDOVER},
@@ -110,7 +111,7 @@ async fn start_components(
         .telemetry
         .report_unrouted_as(config.selector().local_reply_service());
     let secrets = CaSecretHistory::wrap(secrets, &config.proxy.data_dir);
-    let state = Arc::new(build_edge_state(&config, runtime, &health));
+    let state = Arc::new(build_edge_state(&config, runtime, &health, Arc::clone(&secrets)));
     let runtime = &state.runtime;
     persist_maintenance(runtime, &config.proxy.data_dir);
     health.follow(&state, &config.proxy.workload.id);
@@ -153,10 +154,16 @@ async fn start_components(
     })
 }
 
-fn build_edge_state(config: &IngressConfig, runtime: WorkloadRuntime, health: &EdgeHealth) -> EdgeState {
+fn build_edge_state(
+    config: &IngressConfig,
+    runtime: WorkloadRuntime,
+    health: &EdgeHealth,
+    secrets: Arc<dyn SecretSource>,
+) -> EdgeState {
     let (proxy, clients) = (&config.proxy, ListenerShutdown::new(&runtime.tasks));
     let labels: Labels = proxy.workload.labels.clone().into_iter().collect();
-    let deps = runtime.outbound_deps(proxy, labels.clone(), MemoryBudget::default(), &clients);
+    let mut deps = runtime.outbound_deps(proxy, labels.clone(), MemoryBudget::default(), &clients);
+    deps.secrets = Some((secrets, CredentialUser::Gateway));
     let gateway = config.edge.gateway.as_deref();
     EdgeState {
         filter: EdgeFilter::new(&proxy.workload.namespace, &labels, gateway, &runtime),

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::edge::EdgeListener;
+use mesh::{edge::EdgeListener, identity::SpiffeId};
 use rustls_pki_types::CertificateDer;
 
 /// A client's connection, after the PROXY protocol header and the TLS handshake.
@@ -22,4 +22,6 @@ pub(crate) struct EdgeConnection {
     pub(crate) listener: Option<Arc<EdgeListener>>,
     /// The client's leaf certificate, if it was verified against the listener's certificate authorities.
     pub(crate) client_certificate: Option<CertificateDer<'static>>,
+    /// The client's mesh identity, at an `ISTIO_MUTUAL` server.
+    pub(crate) caller: Option<SpiffeId>,
 }

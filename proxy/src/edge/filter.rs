@@ -278,11 +278,11 @@ impl EdgeFilter {
     }
 }
 
-/// The attributes that policies match on. A client certificate gives no mesh identity, since the mesh did not issue it.
+/// The attributes that policies match on. A client certificate gives a mesh identity only at an `ISTIO_MUTUAL` server.
 pub(super) fn describe_origin(connection: &EdgeConnection, client: IngressClient) -> ConnectionAttributes {
     ConnectionAttributes {
         is_foreign: false,
-        caller: None,
+        caller: connection.caller.clone(),
         from: Some(connection.client.ip()),
         to: SocketAddr::new(connection.local.ip(), connection.port),
         service_port: connection.port,

@@ -170,6 +170,7 @@ mod tests {
             server_name: None,
             listener: None,
             client_certificate: None,
+            caller: None,
         };
         let mut headers = HeaderMap::new();
         for (name, value) in sent {

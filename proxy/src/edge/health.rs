@@ -64,6 +64,7 @@ impl EdgeHealth {
         );
         let has_tls = gateway.listeners().any(|listener| listener.protocol.terminates_tls());
         let can_serve = |listener: &EdgeListener| match listener.protocol.terminates_tls() {
+            true if listener.uses_mesh_identity => state.runtime.identity.is_usable(now),
             true => certificates.can_serve(listener, now),
             false => !has_tls || gateway.has_backends(listener),
         };

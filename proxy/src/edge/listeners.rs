@@ -5,6 +5,7 @@ mod context;
 mod handshake;
 mod http;
 mod limits;
+mod mesh_tls;
 mod metrics;
 mod stream;
 

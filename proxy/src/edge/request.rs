@@ -506,6 +506,7 @@ mod tests {
             server_name: None,
             listener: None,
             client_certificate: None,
+            caller: None,
         };
         let client = IngressClient {
             address: connection.client.ip(),

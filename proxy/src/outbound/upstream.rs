@@ -1,6 +1,7 @@
 //! Mesh endpoints: connection pools, health and outlier detection, and a single attempt of a request.
 
 pub(crate) mod backend_tls;
+pub(super) mod client_credentials;
 pub(crate) mod dial;
 pub(crate) mod direct;
 pub(crate) mod endpoint;

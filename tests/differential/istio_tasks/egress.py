@@ -1,5 +1,6 @@
 """Traffic from a sidecar straight to hosts outside the mesh."""
 
+import shutil
 import socket
 
 from differential.checks import expect
@@ -73,10 +74,17 @@ def check_tls_origination(site: Site) -> None:
 
 
 def check_credential_name(site: Site) -> None:
-    site.write_secret("shop/bank-client", "client.example")
-    tls = {"mode": "MUTUAL", "credentialName": "bank-client", "sni": BANK}
+    request = Request(f"http://{BANK}")
+    secret = site.write_secret("shop/bank-secret", "client.example").certificate.parent
+    tls = {"mode": "MUTUAL", "credentialName": "bank-secret", "sni": BANK}
     originate_tls(site, BANK, tls, workloadSelector={"matchLabels": {"app": "web"}})
-    expect_outcomes("MUTUAL", (Request(f"http://{BANK}"), "bank"))
+    expect_outcomes("MUTUAL", (request, "bank"))
+    shutil.rmtree(secret)
+    expect_outcomes("a deleted Secret", (request, 502))
+    site.write_secret("shop/bank-secret", "client.example")
+    expect_outcomes("a new Secret", (request, "bank"))
+    originate_tls(site, BANK, tls)
+    expect_outcomes("no workloadSelector", (request, 502))
 
 
 def check_wildcard_hosts(site: Site) -> None:

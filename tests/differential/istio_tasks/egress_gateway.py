@@ -1,5 +1,8 @@
 """Istio's egress gateway, played by `isthmus ingress`: one VirtualService leads to the gateway and out of it."""
 
+import socket
+import ssl
+
 from differential.istio_tasks.client import CLOSED, Request, expect_outcomes
 from differential.istio_tasks.egress import PARTNER_ENTRY, PLAIN, write_client_files
 from differential.istio_tasks.network import BANK, PARTNER, WIKI_WILDCARD, WIKIS
@@ -95,3 +98,25 @@ def check_istio_mutual(site: Site) -> None:
     policy = build_port_tls(80, mode="ISTIO_MUTUAL", sni=PARTNER)
     route_through_gateway(site, server, route_to(PARTNER, 443), trafficPolicy=policy)
     expect_through_gateway(site, PLAIN, "partner-tls")
+    selector = {"matchLabels": EGRESS_LABELS}
+    outcomes: dict[str, str | int] = {"ledger": 403, "web": "partner-tls"}
+    for account, outcome in outcomes.items():
+        rule = {"from": [{"source": {"principals": [f"cluster.local/ns/shop/sa/{account}"]}}]}
+        site.put(build_object(SECURITY, "AuthorizationPolicy", f"{ROOT}/exit", selector=selector, rules=[rule]))
+        expect_outcomes(f"only {account} is allowed", (PLAIN, outcome))
+    anonymous = site.build_tls()
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    request = Request(f"https://{PARTNER}", dial=lambda *_: socket.create_connection((HOST_ADDRESS, 80)), tls=anonymous)
+    expect_outcomes("a client without a certificate", (request, CLOSED))
+
+
+def check_credential_name(site: Site) -> None:
+    site.write_secret(f"{ROOT}/exit-client", "client.example")
+    policy = build_port_tls(443, mode="MUTUAL", credentialName="exit-client", sni=BANK)
+    rule = build_object(NETWORKING, "DestinationRule", f"{ROOT}/bank", host=BANK, trafficPolicy=policy)
+    site.put(build_service_entry(BANK, HTTP_PORT, HTTPS_PORT, resolution="DNS"), rule)
+    route_through_gateway(site, build_server(80, "HTTP", BANK), route_to(BANK, 443))
+    expect_through_gateway(site, Request(f"http://{BANK}"), "bank")
+    site.put(build_destination_rule(BANK, trafficPolicy=policy))
+    site.delete(rule)
+    expect_outcomes("another namespace names the gateway's Secret", (Request(f"http://{BANK}"), 502))

@@ -133,6 +133,7 @@ class Site(Mesh):
         self.ledger.inbound = inbound
         toml = f'zone = "eu-a"\ndns.upstreams = "none"\n{PATIENT_OUTBOUND}capture = true'
         web = self.start_proxy("eu", "web", "shop", labels={"app": "web"}, extra_toml=toml)
+        (web.config.with_suffix("") / "certificates").symlink_to(self.directory / "secrets")
         options = ["--user", network.CAPTURED_USER, "--proxy-port", web.outbound, "--dns-port", web.dns]
         options += ["--inbound-port", inbound, "--inbound", ",".join(map(str, [*ports, LEDGER_SIDECAR_PORT]))]
         run_program(self.isthmus, "capture", "apply", *options, env=self._environment)

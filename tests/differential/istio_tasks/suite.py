@@ -47,6 +47,9 @@ GROUPS: Groups[Site] = {
         "egress-gateway-https": egress_gateway.check_https,
         "egress-gateway-wildcard": egress_gateway.check_wildcard,
         "egress-gateway-origination": egress_gateway.check_tls_origination,
+        "credential-name": egress.check_credential_name,
+        "egress-gateway-istio-mutual": egress_gateway.check_istio_mutual,
+        "egress-gateway-credential": egress_gateway.check_credential_name,
         "authentication-policy": authentication.check_authentication_policy,
         "mtls-migration": authentication.check_mtls_migration,
         "claim-to-header": authentication.check_claim_to_header,
@@ -68,8 +71,6 @@ GROUPS: Groups[Site] = {
     "unsupported": {
         "minimum-tls-version": authentication.check_minimum_tls_version,
         "sidecar-tls-termination": ingress.check_sidecar_tls_termination,
-        "credential-name": egress.check_credential_name,
-        "egress-gateway-istio-mutual": egress_gateway.check_istio_mutual,
     },
 }
 

@@ -29,7 +29,7 @@ impl From<ListenerProtocol> for PortProtocol {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ClientValidation {
     pub mode: ClientCertificateMode,
-    /// Never empty. A Secret or file may be absent; if none is loaded, no certificate is valid.
+    /// Empty only for mesh identities. A Secret or file may be absent; if none is loaded, no certificate is valid.
     pub authorities: Vec<CaCertificates>,
     /// If not empty, the certificate must have one of these DNS names or URIs.
     pub subject_alt_names: Vec<Box<str>>,
@@ -49,6 +49,9 @@ pub struct EdgeListener {
     /// The Gateway API sets this for a whole port, and Istio for each server.
     pub client_validation: Option<Arc<ClientValidation>>,
     pub requires_tls13: bool,
+    /// Whether both sides present their mesh identities, so that it needs no certificates or CAs.
+    #[doc(hidden)]
+    pub uses_mesh_identity: bool,
     /// Whether gRPC-Web becomes gRPC for every backend.
     pub translates_grpc_web: bool,
     pub(super) redirects_to_https: bool,

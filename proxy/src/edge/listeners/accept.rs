@@ -1,7 +1,8 @@
 //! Accepts the connections of one port. Each is pinned to a worker thread, which runs its handshake and then serves it.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, pin::pin, sync::Arc};
 
+use futures_util::future::select;
 use mesh::{
     net::listen::{AcceptedConnection, BoundedAcceptor, reset_on_close},
     runtime::Shutdown,
@@ -69,17 +70,25 @@ impl PortAcceptor {
             connection,
             mut stream,
             is_http,
+            trust_loss,
         } = match established.unwrap_or(Err(Some(ConnectionRefusal::HandshakeTimeout))) {
             Ok(established) => established,
             Err(Some(refusal)) => return self.record_refusal(peer, refusal),
             Err(None) => return,
         };
-        if is_http {
-            let client = HttpClient::new(Arc::clone(context), worker, connection, &self.close);
-            client.serve(&mut stream, self.pools.of_worker(worker)).await;
-        } else if let Err(NoRouteError) = Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream)).await
-        {
-            self.record_refusal(peer, ConnectionRefusal::NoRoute);
+        let serving = pin!(async {
+            if is_http {
+                let client = HttpClient::new(Arc::clone(context), worker, connection, &self.close);
+                client.serve(&mut stream, self.pools.of_worker(worker)).await;
+            } else if let Err(NoRouteError) =
+                Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream)).await
+            {
+                self.record_refusal(peer, ConnectionRefusal::NoRoute);
+            }
+        });
+        match trust_loss {
+            None => serving.await,
+            Some(loss) => _ = select(loss, serving).await,
         }
     }
 

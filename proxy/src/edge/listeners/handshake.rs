@@ -14,7 +14,13 @@ use rustls::HandshakeKind;
 use tokio::{io::AsyncRead, net::TcpStream};
 use tracing::debug;
 
-use super::{context::ListenerContext, limits::ConnectionPermit, metrics::ConnectionRefusal, stream::ClientStream};
+use super::{
+    context::ListenerContext,
+    limits::ConnectionPermit,
+    mesh_tls::{ClientTrustLoss, accept_mesh_client},
+    metrics::ConnectionRefusal,
+    stream::ClientStream,
+};
 use crate::{
     edge::{
         certificates::CertificateSnapshot,
@@ -35,6 +41,7 @@ pub(super) struct EstablishedConnection {
     pub(super) stream: ClientStream,
     /// Whether it carries requests, as opposed to bytes to relay.
     pub(super) is_http: bool,
+    pub(super) trust_loss: Option<ClientTrustLoss>,
 }
 
 pub(super) async fn establish_connection(
@@ -55,6 +62,7 @@ pub(super) async fn establish_connection(
         server_name: None,
         listener: None,
         client_certificate: None,
+        caller: None,
     };
     let mut buffered = Vec::new();
     if config.proxy_protocol_ports.contains(&port) {
@@ -82,6 +90,7 @@ pub(super) async fn establish_connection(
         connection,
         stream: ClientStream::Plain(io),
         is_http: protocol == PortProtocol::Http,
+        trust_loss: None,
     })
 }
 
@@ -104,12 +113,25 @@ async fn establish_tls(
             rule.is_some_and(|rule| has_only_http2_backends(rule))
         };
         let alpn = if offers_http { ALPN_HTTP } else { &[] };
-        let prepared = context.tls.prepare(&loaded, &listener.certificates, requirements, alpn);
-        let accepted = prepared.ok_or(ConnectionRefusal::NoCertificate)?.accept(io).await;
-        let (tls, client_certificate) = accepted.map_err(|error| {
+        let refuse = |error: std::io::Error| {
             debug!(client = %connection.client, listener = &*listener.name, %error, "TLS handshake failed");
             ConnectionRefusal::TlsHandshake
-        })?;
+        };
+        if listener.uses_mesh_identity {
+            let accepted = Box::pin(accept_mesh_client(&context.state.runtime.identity, &listener, alpn, io)).await;
+            let (stream, caller, loss) = accepted.map_err(refuse)?;
+            context.metrics.full_handshakes.increment(1);
+            (connection.is_tls, connection.caller, connection.listener) = (true, Some(caller), Some(listener));
+            return Ok(EstablishedConnection {
+                connection,
+                stream,
+                is_http,
+                trust_loss: Some(loss),
+            });
+        }
+        let prepared = context.tls.prepare(&loaded, &listener.certificates, requirements, alpn);
+        let accepted = prepared.ok_or(ConnectionRefusal::NoCertificate)?.accept(io).await;
+        let (tls, client_certificate) = accepted.map_err(refuse)?;
         match tls.get_ref().1.handshake_kind() {
             Some(HandshakeKind::Resumed) => context.metrics.resumed_handshakes.increment(1),
             _ => context.metrics.full_handshakes.increment(1),
@@ -124,6 +146,7 @@ async fn establish_tls(
         connection,
         stream,
         is_http,
+        trust_loss: None,
     })
 }
 

@@ -98,6 +98,9 @@ impl EgressState {
         self.close_denied_connections(view);
         self.configs.lock().clear();
         self.http2.lock().clear();
+        if let Some(credentials) = &self.shared.pool.dialer.direct_tls.credentials {
+            credentials.remove_unused();
+        }
     }
 
     /// Closes the open connections that a guardrail denies.
@@ -169,6 +172,14 @@ impl EgressState {
         alpn: Protocol,
         timeout: Duration,
     ) -> Result<TlsStream<TcpStream>, String> {
+        if let Some(credential) = tls.credential.as_deref()
+            && let Some(secrets) = &self.shared.pool.dialer.direct_tls.credentials
+        {
+            let handshake = Box::pin(secrets.connect(stream, (tls, credential), list_alpn_protocols(alpn)));
+            let handshake = tokio::time::timeout(timeout, handshake).await;
+            let handshake = handshake.map_err(|_| format!("no Secret or no TLS handshake within {timeout:?}"))?;
+            return handshake.map_err(|error| format!("TLS: {}", format_error_chain(&error)));
+        }
         let name = tls.server_name.as_deref().unwrap_or_default().to_owned();
         let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
         let key = build_config_key(tls, alpn);

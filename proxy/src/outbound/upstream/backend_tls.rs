@@ -129,14 +129,27 @@ fn build_config(
 
 /// Makes `config` verify a DestinationRule's `subjectAltNames`. Fails if the rule needs an unsupported protection.
 pub(crate) fn apply_rule_verification(config: &mut ClientConfig, tls: &ClientTlsSettings) -> Result<(), String> {
+    if tls.credential.is_some() {
+        return Err("tls.credentialName of its DestinationRule needs a sidecar or a gateway".to_owned());
+    }
+    let file = tls.roots.as_deref();
+    apply_verification_with(config, tls, || {
+        file.map_or_else(roots::load_system_certificates, roots::load_file_certificates)
+    })
+}
+
+pub(super) fn apply_verification_with(
+    config: &mut ClientConfig,
+    tls: &ClientTlsSettings,
+    load_roots: impl FnOnce() -> Result<Vec<CertificateDer<'static>>, String>,
+) -> Result<(), String> {
     if let Some(field) = tls.unsupported {
         return Err(format!("tls.{field} of its DestinationRule is not supported"));
     }
     if tls.subject_alt_names.is_empty() {
         return Ok(());
     }
-    let file = tls.roots.as_deref();
-    let trusted = file.map_or_else(roots::load_system_certificates, roots::load_file_certificates)?;
+    let trusted = load_roots()?;
     let names = tls.subject_alt_names.iter().map(|name| match name.contains("://") {
         true => SubjectAltName::Uri(name.clone()),
         false => SubjectAltName::Dns(name.clone()),

@@ -1,12 +1,13 @@
 //! Connects to an endpoint without a proxy, in plain text or with ordinary TLS. Route planning has already excluded
-//! such endpoints wherever mutual TLS is required.
+//! such endpoints wherever mutual TLS is required, except for a Gateway's `ISTIO_MUTUAL` servers.
 
 pub(super) mod bridge;
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
-    model::{Endpoint, Protocol, ServiceName},
+    identity::{Alpn, ExpectedPeer, LocalIdentity, peer_spiffe_id},
+    model::{Endpoint, Namespace, Protocol, ServiceName},
     net::dial::{DialError, dial_address},
     rules::{ClientTlsSettings, TrafficPolicy},
     runtime::clock,
@@ -14,10 +15,13 @@ use mesh::{
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
+use tokio::{net::TcpStream, time::Instant};
+use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::backend_tls::{BackendTlsClient, apply_rule_verification};
+use super::{
+    backend_tls::{BackendTlsClient, apply_rule_verification},
+    client_credentials::ClientCredentials,
+};
 use crate::{http::tunnel::TunnelTransport, roots};
 
 /// A full cache of TLS configurations is cleared.
@@ -32,6 +36,8 @@ pub(crate) struct DirectUpstream {
     tls: Option<Box<ClientTlsSettings>>,
     /// An ingress's BackendTLSPolicy, which replaces `tls`.
     policy: Option<Arc<BackendTlsClient>>,
+    /// If set, the server must have a mesh identity in this namespace, whatever `policy` says.
+    mesh_namespace: Option<Namespace>,
     protocol: Protocol,
 }
 
@@ -49,6 +55,7 @@ impl DirectUpstream {
                 })
             }),
             policy: None,
+            mesh_namespace: None,
             protocol,
         })
     }
@@ -57,11 +64,12 @@ impl DirectUpstream {
         Self { policy, ..self }
     }
 
-    /// Uses a DestinationRule's TLS unless the endpoint has its own.
+    /// Uses a DestinationRule's TLS unless the endpoint has its own. `ISTIO_MUTUAL` replaces that too.
     pub(crate) fn with_rule(mut self, service: &ServiceName, rule: Option<&TrafficPolicy>) -> Self {
-        if self.tls.is_none()
-            && let Some(mut tls) = rule.and_then(|rule| rule.tls.clone())
+        if let Some(mut tls) = rule.and_then(|rule| rule.tls.clone())
+            && (self.tls.is_none() || tls.uses_mesh_identity)
         {
+            self.mesh_namespace = tls.uses_mesh_identity.then(|| service.namespace().clone());
             tls.server_name
                 .get_or_insert_with(|| format!("{service}.svc.cluster.local").into());
             // A service's owner must not choose among the private keys of its clients.
@@ -80,6 +88,18 @@ impl DirectUpstream {
         timeout: Duration,
     ) -> Result<TunnelTransport, DialError> {
         let tcp = dial_address(self.address, timeout).await?;
+        if let Some(tls) = self.tls.as_deref()
+            && (tls.uses_mesh_identity || tls.credential.is_some() && self.policy.is_none())
+        {
+            let handshake = tokio::time::timeout(timeout, Box::pin(self.authenticate(configs, tls, tcp))).await;
+            let handshake = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            return handshake
+                .map(TunnelTransport::Tls)
+                .map_err(|source| DialError::Connect {
+                    target: format!("{} with TLS", self.address),
+                    source,
+                });
+        }
         let tls = match (&self.policy, &self.tls) {
             (Some(policy), _) => policy.config().map(|(name, mut config)| {
                 config.alpn_protocols = list_alpn_protocols(self.protocol);
@@ -101,13 +121,48 @@ impl DirectUpstream {
         let stream = handshake.map_err(|source| failure(&format!(" as {}", name.to_str()), source))?;
         Ok(TunnelTransport::Tls(stream))
     }
+
+    /// Runs a handshake with the rule's Secret, or else with the workload's mesh identity.
+    async fn authenticate(
+        &self,
+        configs: &DirectTlsConfigs,
+        tls: &ClientTlsSettings,
+        tcp: TcpStream,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        if let Some((credential, secrets)) = tls.credential.as_deref().zip(configs.credentials.as_ref()) {
+            return secrets
+                .connect(tcp, (tls, credential), list_alpn_protocols(self.protocol))
+                .await;
+        }
+        let (Some(identity), Some(namespace)) = (&configs.identity, &self.mesh_namespace) else {
+            return Err(io::Error::other(
+                "the tls of its DestinationRule needs a sidecar or a gateway",
+            ));
+        };
+        let config = identity.client_config(
+            &ExpectedPeer::TrustDomain(identity.trust_domain()),
+            select_alpn(self.protocol),
+        );
+        let name = tls.server_name.as_deref().unwrap_or_default().to_owned();
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
+        let stream = TlsConnector::from(config).connect(name, tcp).await?;
+        let server = peer_spiffe_id(stream.get_ref().1).map_err(io::Error::other)?;
+        match server.and_then(|id| id.workload()) {
+            Some((found, _)) if found == *namespace => Ok(stream),
+            _ => Err(io::Error::other(format!("the server is not a workload in {namespace}"))),
+        }
+    }
 }
 
 pub(crate) fn list_alpn_protocols(protocol: Protocol) -> Vec<Vec<u8>> {
+    select_alpn(protocol).iter().map(|token| token.to_vec()).collect()
+}
+
+fn select_alpn(protocol: Protocol) -> Alpn {
     match protocol {
-        Protocol::Tcp => Vec::new(),
-        Protocol::Http => vec![b"http/1.1".to_vec()],
-        Protocol::Http2 | Protocol::Grpc => vec![b"h2".to_vec()],
+        Protocol::Tcp => &[],
+        Protocol::Http => &[b"http/1.1"],
+        Protocol::Http2 | Protocol::Grpc => &[b"h2"],
     }
 }
 
@@ -116,20 +171,33 @@ type TlsConfigKey = (ClientTlsSettings, Protocol);
 
 /// Caches the TLS configurations for endpoints without a proxy. The lock is a leaf.
 #[derive(Default)]
-pub(crate) struct DirectTlsConfigs(Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>);
+pub(crate) struct DirectTlsConfigs {
+    cached: Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>,
+    identity: Option<LocalIdentity>,
+    /// Also for external hosts. `None` in the shared proxy.
+    pub(crate) credentials: Option<ClientCredentials>,
+}
 
 impl DirectTlsConfigs {
+    pub(crate) fn new(identity: LocalIdentity, credentials: Option<ClientCredentials>) -> Self {
+        Self {
+            cached: Mutex::default(),
+            identity: Some(identity),
+            credentials,
+        }
+    }
+
     fn get(&self, tls: &ClientTlsSettings, protocol: Protocol) -> Result<Arc<ClientConfig>, String> {
         let mut key = (tls.clone(), protocol);
         key.0.server_name = None;
-        let cached = self.0.lock().get(&key).cloned();
+        let cached = self.cached.lock().get(&key).cloned();
         if let Some((_, config)) = cached.filter(|(built_at, _)| built_at.elapsed() < TLS_CONFIG_AGE_MAX) {
             return Ok(config);
         }
         let mut config = roots::client_config_builder(tls.roots.as_deref())?.with_no_client_auth();
         apply_rule_verification(&mut config, tls)?;
         config.alpn_protocols = list_alpn_protocols(protocol);
-        let (config, mut configs) = (Arc::new(config), self.0.lock());
+        let (config, mut configs) = (Arc::new(config), self.cached.lock());
         if configs.len() >= TLS_CONFIGS_MAX {
             configs.clear();
         }

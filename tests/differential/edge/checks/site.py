@@ -99,6 +99,7 @@ class Site:
     def restart_istio_ingress(self) -> None:
         assert self._istio_ingress
         self.lab.restart(self._istio_ingress)
+        self._istio_ingress.process.wait_for_page(self._istio_ingress.admin)
 
     def curl(self, url: str, *options: object) -> Response:
         command = ["curl", *map(str, options), url]

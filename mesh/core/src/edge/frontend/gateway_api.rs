@@ -195,6 +195,7 @@ impl Frontend {
                 certificates: secrets.into_iter().map(CertificateRef::Secret).collect(),
                 client_validation: validation.map(Arc::new),
                 requires_tls13: false,
+                uses_mesh_identity: false,
                 redirects_to_https: false,
                 translates_grpc_web: false,
                 table,

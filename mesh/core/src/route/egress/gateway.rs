@@ -128,7 +128,7 @@ impl EgressGatewayRoutes {
         match (&route.tls, route.tls_namespace.as_ref().filter(is_foreign)) {
             (None, _) if needs_tls => Err(EgressGatewayError::NoTlsRule),
             // The rule names files of the gateway, which belong to its operator.
-            (Some(tls), Some(owner)) if tls.client.is_some() => {
+            (Some(tls), Some(owner)) if tls.client.is_some() || tls.credential.is_some() => {
                 Err(EgressGatewayError::ForeignCertificate(owner.clone()))
             }
             _ => Ok(route),

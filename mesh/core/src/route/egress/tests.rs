@@ -1,3 +1,4 @@
+mod boundaries;
 mod gateways;
 mod sidecars;
 
@@ -82,40 +83,6 @@ fn route_applies_to_the_clients_and_port_of_its_service_entry() {
             timeout,
             seconds.map(Duration::from_secs),
             "{namespace} {clients} {port}"
-        );
-    }
-}
-
-#[test]
-fn route_of_a_service_entry_stays_within_its_tenant() {
-    let host = "api.example.com";
-    let tenant = |id: &str, namespaces: &[&str]| {
-        CatalogResource::Tenant(crate::model::Tenant {
-            id: id.parse().unwrap(),
-            namespaces: namespaces.iter().map(|it| it.parse().unwrap()).collect(),
-            quota: crate::model::TenantQuota::default(),
-            region: RegionId::parse("eu").unwrap(),
-        })
-    };
-    let entry = json!({"hosts": [host], "ports": [{"number": 80, "name": "http"}]});
-    let parent = json!({"group": "networking.istio.io", "kind": "ServiceEntry", "name": "x"});
-    for (namespaces, backend, applies) in [
-        (["blog", "shop"], "blog", true),
-        (["blog", "wiki"], "blog", false),
-        (["blog", "shop"], "bank", false),
-    ] {
-        let rule = json!({"backendRefs": [{"name": "pay", "namespace": backend, "port": 80}]});
-        let spec = json!({"parentRefs": [parent], "rules": [rule]});
-        let egress = compile_egress(vec![
-            tenant("media", &namespaces),
-            tenant("finance", &["bank"]),
-            build_object("ServiceEntry", "networking.istio.io", "blog", &entry),
-            build_object("HTTPRoute", "gateway.networking.k8s.io", "blog", &spec),
-        ]);
-        assert_eq!(
-            egress.virtual_services.contains_key(host),
-            applies,
-            "{namespaces:?} {backend}"
         );
     }
 }

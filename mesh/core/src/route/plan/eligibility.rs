@@ -7,7 +7,7 @@ use crate::{
     model::{
         Endpoint, EndpointState, ExportAudience, FRONTED_ADDRESS_LABEL, NODE_LABEL, Protocol, service_state_label,
     },
-    route::policy::{local_selectors, requires_istio_mutual},
+    route::policy::{local_selectors, policy_for_port, requires_istio_mutual},
     rules::access::MtlsMode,
 };
 
@@ -23,12 +23,22 @@ pub(super) fn check_eligible(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Res
         return Err(RankReason::DirectInOtherCluster(endpoint.cluster.clone()));
     }
     let port = target.port(query.port).ok_or(RankReason::NotThisPort(query.port))?;
+    let destination = (service, query.port, query.subset);
+    let is_istio_mutual = requires_istio_mutual(query.entry, view, destination, &source.client);
+    // An ingress registers no endpoint, but its `ISTIO_MUTUAL` servers prove a mesh identity.
+    if is_istio_mutual
+        && let Some(tls) = policy_for_port(query.entry, view, destination, &source.client).tls
+        && tls.uses_mesh_identity
+        && query.entry.endpoints.values().all(|it| it.is_direct())
+    {
+        return Ok(());
+    }
     // The identity of an endpoint without a proxy proves nothing, so the namespace is that of its service.
     let modes = EffectiveMtlsModes::for_labels(view, service.namespace(), &endpoint.labels);
     if let Some((MtlsMode::Strict, policy)) = modes.for_port(port) {
         return Err(RankReason::MutualTlsRequired(format!("{policy} is STRICT").into()));
     }
-    if requires_istio_mutual(query.entry, view, (service, query.port, query.subset), &source.client) {
+    if is_istio_mutual {
         let rule = format!("the DestinationRule for {service} sets ISTIO_MUTUAL");
         return Err(RankReason::MutualTlsRequired(rule.into()));
     }

@@ -28,6 +28,9 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         Spec::IstioGateway(gateway) if gateway.servers.iter().any(|it| it.ca_secret.is_some()) => {
             "a server with caCertCredentialName"
         }
+        Spec::IstioGateway(gateway) if gateway.servers.iter().any(|it| it.uses_mesh_identity) => {
+            "a server with ISTIO_MUTUAL"
+        }
         Spec::ListenerSet(set) if set.listeners.iter().any(has_mode) => "a tls-terminate-mode",
         Spec::Destinations(rule) if rule.host.is_mesh_wildcard() => "a wildcard for services",
         Spec::Destinations(rule)
@@ -35,6 +38,7 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         {
             "ISTIO_MUTUAL for an external host"
         }
+        Spec::Destinations(rule) if rule.credentials().next().is_some() => "a credentialName",
         Spec::Destinations(rule) if rule.subsets.iter().flat_map(|it| it.labels.iter()).any(is_place) => {
             "a subset by place"
         }

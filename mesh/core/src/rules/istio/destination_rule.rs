@@ -8,8 +8,8 @@ use std::sync::Arc;
 use crate::{
     model::{Labels, Namespace},
     rules::{
-        ObjectMetadata, PortTrafficPolicies, RuleHost, SpecField, TrafficPolicy, read_host,
-        routing::fields::read_export_to,
+        ObjectMetadata, PortTrafficPolicies, RuleHost, SpecField, TlsCredential, TrafficPolicy,
+        access::is_root_namespace, read_host, routing::fields::read_export_to,
     },
 };
 
@@ -31,6 +31,11 @@ pub struct DestinationRuleSpec {
 impl DestinationRuleSpec {
     pub(crate) fn has_tls(&self) -> bool {
         self.all_policies().any(|policy| policy.tls.is_some())
+    }
+
+    pub(crate) fn credentials(&self) -> impl Iterator<Item = &TlsCredential> {
+        self.all_policies()
+            .filter_map(|policy| policy.tls.as_ref()?.credential.as_deref())
     }
 
     /// The policies of the host, of its subsets and of their ports.
@@ -60,7 +65,7 @@ pub(in crate::rules) fn read_destination_rule(
     let host = spec.get("host").required();
     let host = read_host(&host, own);
     let policies = |field: SpecField<'_>| {
-        let policies = field.optional(|field| policy::read_traffic_policy(field, host.as_ref()));
+        let policies = field.optional(|field| policy::read_traffic_policy(field, host.as_ref(), metadata));
         policies.unwrap_or_default()
     };
     let mut whole = policies(spec.get("trafficPolicy"));
@@ -97,6 +102,11 @@ pub(in crate::rules) fn read_destination_rule(
         subsets,
         host: host?,
     };
+    if rule.workloads.is_empty() && !is_root_namespace(own) && rule.credentials().next().is_some() {
+        spec.warn_keep_checking(format!(
+            "has tls.credentialName, which only gateways in {own} may use; for sidecars, add a workloadSelector"
+        ));
+    }
     if rule.host.is_external() {
         for name in rule.all_policies().flat_map(list_service_only_fields) {
             spec.get("host")

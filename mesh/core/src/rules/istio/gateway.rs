@@ -85,6 +85,7 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
         client_certificates: None,
         ca_file: None,
         ca_secret: None,
+        uses_mesh_identity: false,
         subject_alt_names: Vec::new(),
         requires_tls13: false,
     };
@@ -113,12 +114,8 @@ fn read_server_host(field: &SpecField<'_>, own: &Namespace) -> Option<(Namespace
 fn read_protocol(server: &SpecField<'_>, field: &SpecField<'_>, tls: &SpecField<'_>) -> Option<ListenerProtocol> {
     let written = tls.get("mode");
     let mode = written.one_of(&TLS_MODES)?;
-    if matches!(mode, "AUTO_PASSTHROUGH" | "ISTIO_MUTUAL") {
-        return skip_server(
-            server,
-            &written,
-            "is for east-west and egress gateways, which need no Gateway",
-        );
+    if mode == "AUTO_PASSTHROUGH" {
+        return skip_server(server, &written, "is for east-west gateways, which need no Gateway");
     }
     let terminates = mode != "PASSTHROUGH";
     Some(match field.text()?.to_ascii_uppercase().as_str() {
@@ -147,6 +144,19 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
     }
     let suites = tls.get("cipherSuites");
     suites.warn_if_present("has no effect: only AEAD suites with forward secrecy are offered");
+    if tls.get("mode").text() == Some("ISTIO_MUTUAL") {
+        let text = "has no effect with ISTIO_MUTUAL, which uses the mesh's certificates";
+        tls.warn_keys(&["credentialName", "credentialNames", "caCertCredentialName"], text);
+        tls.warn_keys(&["serverCertificate", "privateKey", "caCertificates"], text);
+        (read.uses_mesh_identity, read.client_certificates) = (true, Some(ClientCertificateMode::Required));
+    } else {
+        read_certificates(server, tls, read)?;
+    }
+    read.subject_alt_names = tls.get("subjectAltNames").read_items(|it| it.text().map(Box::from));
+    Some(())
+}
+
+fn read_certificates(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut IstioServer) -> Option<()> {
     let mut names = tls.get("credentialNames").items();
     names.extend(tls.get("credentialName").present());
     let path = |key| tls.get(key).text().map(Arc::<str>::from);
@@ -159,7 +169,7 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
         read.credential_names.push(name.text()?.into());
     }
     if let Some(name) = tls.get("caCertCredentialName").present() {
-        if ObjectId::check_name(name.text()?).is_err() {
+        if ObjectId::check_name(name.raw().and_then(|it| it.as_str()).unwrap_or_default()).is_err() {
             return skip_server(server, &name, "is not the name of a Secret");
         }
         if tls.get("mode").text() == Some("SIMPLE") {
@@ -189,6 +199,5 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
     if read.client_certificates.is_some() && names.is_empty() && read.ca_file.is_none() && read.ca_secret.is_none() {
         return skip_server(server, tls, "has no caCertificates to verify clients with");
     }
-    read.subject_alt_names = tls.get("subjectAltNames").read_items(|it| it.text().map(Box::from));
     Some(())
 }

@@ -274,6 +274,8 @@ pub struct IstioServer {
     pub ca_file: Option<Arc<str>>,
     /// `caCertCredentialName`, which replaces all other CAs.
     pub(crate) ca_secret: Option<Box<str>>,
+    /// `ISTIO_MUTUAL`.
+    pub(crate) uses_mesh_identity: bool,
     pub subject_alt_names: Vec<Box<str>>,
     pub requires_tls13: bool,
 }

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use http::HeaderName;
 
 use super::{locality::LocalityLbSettings, routes::BasisPoints};
+use crate::model::Namespace;
 
 /// The traffic policy of a host or subset, with its per-port overrides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -180,4 +181,22 @@ pub struct ClientTlsSettings {
     /// A protection that the rule asks for and proxies lack. If set, every connection fails.
     #[doc(hidden)]
     pub unsupported: Option<&'static str>,
+    /// Replaces `roots` and `client`.
+    #[doc(hidden)]
+    pub credential: Option<Box<TlsCredential>>,
+    /// `ISTIO_MUTUAL` with an `sni`: a service's endpoints without a proxy are Gateway servers with a mesh identity.
+    #[doc(hidden)]
+    pub uses_mesh_identity: bool,
+}
+
+/// A `credentialName`, and the DestinationRule that has it.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct TlsCredential {
+    /// A Secret in the namespace of the proxy.
+    pub secret: Box<str>,
+    pub is_mutual: bool,
+    pub(crate) rule_namespace: Namespace,
+    pub(crate) rule_name: String,
+    pub(crate) rule_host: Option<String>,
 }

@@ -3,10 +3,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::locality;
-use crate::rules::{
-    BasisPoints, ClientTlsSettings, ConnectionPoolSettings, ConsistentHashKey, HedgeDelay, LbAlgorithm,
-    LoadBalancerSettings, OutlierDetectionSettings, PortTrafficPolicies, RetryBudgetSettings, RuleHost, SpecField,
-    TrafficPolicy, field::parse_go_duration, routing::fields::read_percent,
+use crate::{
+    model::ObjectId,
+    rules::{
+        BasisPoints, ClientTlsSettings, ConnectionPoolSettings, ConsistentHashKey, HedgeDelay, LbAlgorithm,
+        LoadBalancerSettings, ObjectMetadata, OutlierDetectionSettings, PortTrafficPolicies, RetryBudgetSettings,
+        RuleHost, SpecField, TlsCredential, TrafficPolicy, field::parse_go_duration, routing::fields::read_percent,
+    },
 };
 
 /// Annotation that enables hedging of read requests after a duration, or a latency percentile such as `p95`.
@@ -19,7 +22,11 @@ const RETRIES_DEFAULT: u32 = 3;
 const CONNECTION_REQUESTS_WARN_BELOW: u32 = 100;
 
 /// Reads the policy of a host or subset.
-pub(super) fn read_traffic_policy(field: &SpecField<'_>, host: Option<&RuleHost>) -> PortTrafficPolicies {
+pub(super) fn read_traffic_policy(
+    field: &SpecField<'_>,
+    host: Option<&RuleHost>,
+    metadata: &ObjectMetadata,
+) -> PortTrafficPolicies {
     field.reject_if_empty("is empty; remove it, or set a traffic policy");
     let text = "is not supported: endpoints are reached directly or through mesh gateways";
     field.warn_keys(&["tunnel", "proxyProtocol"], text);
@@ -30,7 +37,10 @@ pub(super) fn read_traffic_policy(field: &SpecField<'_>, host: Option<&RuleHost>
     let mut ports = BTreeMap::new();
     let mut istio_mutual = BTreeMap::from_iter(is_istio_mutual(field).map(|is_set| (None, is_set)));
     for item in field.get("portLevelSettings").items() {
-        let (number, own) = (item.get("port").get("number"), read_policy_blocks(&item, host));
+        let (number, own) = (
+            item.get("port").get("number"),
+            read_policy_blocks(&item, host, metadata),
+        );
         match number.integer() {
             Some(port) if port > 0 => {
                 istio_mutual.insert(Some(port), is_istio_mutual(&item).unwrap_or(false));
@@ -43,19 +53,22 @@ pub(super) fn read_traffic_policy(field: &SpecField<'_>, host: Option<&RuleHost>
         }
     }
     PortTrafficPolicies {
-        all: read_policy_blocks(field, host),
+        all: read_policy_blocks(field, host, metadata),
         ports,
         istio_mutual,
     }
 }
 
 /// Parses the settings that a policy and its `portLevelSettings` have in common.
-fn read_policy_blocks(field: &SpecField<'_>, host: Option<&RuleHost>) -> TrafficPolicy {
+fn read_policy_blocks(field: &SpecField<'_>, host: Option<&RuleHost>, metadata: &ObjectMetadata) -> TrafficPolicy {
     TrafficPolicy {
         balance: field.get("loadBalancer").optional(read_load_balancer),
         pool: field.get("connectionPool").optional(read_connection_pool),
         outliers: field.get("outlierDetection").optional(read_outlier_detection),
-        tls: field.get("tls").present().and_then(|field| read_tls(&field, host)),
+        tls: field
+            .get("tls")
+            .present()
+            .and_then(|field| read_tls(&field, host, metadata)),
         budget: field.get("retryBudget").optional(read_retry_budget),
         ..TrafficPolicy::default()
     }
@@ -253,7 +266,7 @@ fn read_retry_budget(field: &SpecField<'_>) -> RetryBudgetSettings {
     }
 }
 
-fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsSettings> {
+fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>, metadata: &ObjectMetadata) -> Option<ClientTlsSettings> {
     let mode = field.get("mode");
     let file = |key| field.get(key).text().map(Box::from);
     let client = file("clientCertificate").zip(file("privateKey"));
@@ -268,29 +281,10 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
     }
     let is_external = host.is_some_and(RuleHost::is_external);
     if mode.text() == Some("ISTIO_MUTUAL") {
-        let keys = [
-            "caCertificates",
-            "caCrl",
-            "clientCertificate",
-            "credentialName",
-            "insecureSkipVerify",
-            "privateKey",
-            "sni",
-            "subjectAltNames",
-        ];
-        let text = "has no effect with ISTIO_MUTUAL: proxies verify each other's mesh identities";
-        field.warn_keys(&keys, text);
-        field.ignore(&[]);
-        return is_external.then(|| {
-            mode.warn("needs a mesh workload as the server, so connections fail; write SIMPLE or MUTUAL");
-            ClientTlsSettings {
-                unsupported: Some("mode: ISTIO_MUTUAL"),
-                ..ClientTlsSettings::default()
-            }
-        });
+        return read_istio_mutual(field, is_external);
     }
     // A two-label name such as `example.com` may be an external host, or the service `example` in the namespace `com`.
-    if !is_external {
+    if !is_external && !field.get("credentialName").is_some() {
         field.warn(
             "is only for hosts outside the mesh and, except for MUTUAL, endpoints without a proxy: proxies always use \
              mutual TLS with mesh identities between each other",
@@ -303,26 +297,73 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
     if skip_verify.flag() {
         skip_verify.warn("has no effect: server certificates are always verified; set caCertificates");
     }
-    let mut unsupported = None;
-    for (key, fix) in [
-        ("caCrl", "remove it"),
-        ("credentialName", "mount the Secret and name its files"),
-    ] {
-        if let Some(given) = field.get(key).present() {
-            given.warn(format!(
-                "is not supported, so connections to servers without a proxy fail; {fix}"
-            ));
-            unsupported = Some(key);
-        }
+    let mut unsupported = field.get("caCrl").present().map(|given| {
+        given.warn("is not supported, so connections to servers without a proxy fail; use ca.crl in a Secret");
+        "caCrl"
+    });
+    let name = field.get("credentialName");
+    let secret = name.text().filter(|it| ObjectId::check_name(it).is_ok());
+    if secret.is_some() {
+        let text = "has no effect, because the Secret takes precedence";
+        field.warn_keys(&["caCertificates", "clientCertificate", "privateKey"], text);
+    } else if name.is_some() {
+        name.warn("is not the name of a Secret, so connections to servers without a proxy fail");
+        unsupported = Some("credentialName");
     }
     Some(ClientTlsSettings {
         unsupported,
+        uses_mesh_identity: false,
+        credential: secret.map(|secret| {
+            Box::new(TlsCredential {
+                secret: secret.into(),
+                is_mutual: mode.text() == Some("MUTUAL"),
+                rule_namespace: metadata.namespace.clone(),
+                rule_name: metadata.name.clone(),
+                rule_host: host.map(ToString::to_string),
+            })
+        }),
         subject_alt_names: field
             .get("subjectAltNames")
             .read_items(|name| name.text().map(Box::from)),
         roots: file("caCertificates"),
-        client,
+        client: client.filter(|_| secret.is_none()),
         server_name: field.get("sni").text().map(Into::into),
+    })
+}
+
+fn read_istio_mutual(field: &SpecField<'_>, is_external: bool) -> Option<ClientTlsSettings> {
+    let keys = [
+        "caCertificates",
+        "caCrl",
+        "clientCertificate",
+        "credentialName",
+        "insecureSkipVerify",
+        "privateKey",
+        "subjectAltNames",
+    ];
+    let text = "has no effect with ISTIO_MUTUAL: proxies verify each other's mesh identities";
+    field.warn_keys(&keys, text);
+    // Stored objects may have a value of any type here.
+    let sni = field.get("sni");
+    let server_name = sni
+        .raw()
+        .and_then(|it| it.as_str())
+        .filter(|it| !it.is_empty() && !is_external);
+    if server_name.is_none() {
+        sni.warn_if_present(text);
+    }
+    field.ignore(&[]);
+    if is_external {
+        field
+            .get("mode")
+            .warn("needs a mesh workload as the server, so connections fail; write SIMPLE or MUTUAL");
+    }
+    (is_external || server_name.is_some()).then(|| ClientTlsSettings {
+        // Also for `example.com`, which parses as a service.
+        unsupported: Some("mode: ISTIO_MUTUAL"),
+        uses_mesh_identity: !is_external,
+        server_name: server_name.map(Box::from),
+        ..ClientTlsSettings::default()
     })
 }
 

@@ -420,12 +420,7 @@ fn external_host_with_two_labels_is_not_taken_for_another_namespace() {
     };
     assert!(collect_findings(&build("example.com")).is_empty());
     assert_finding(&build("example.dev"), "warned", "spec.hosts", "if that is a service");
-    assert_finding(
-        &build("example.com.svc.cluster.local"),
-        "warned",
-        "spec.hosts",
-        "in another namespace",
-    );
+    assert_finding(&build("a.com.svc"), "warned", "spec.hosts", "in another namespace");
 }
 
 #[test]
