@@ -1,10 +1,8 @@
 //! Terminates clients' TLS 1.2 and 1.3 with a listener's certificates. Sessions resume through tickets, except where client
 //! certificates are verified: a resumed session would skip that.
 
-mod client_verifier;
 #[cfg(test)]
 mod tests;
-mod x509_v1;
 
 use std::{collections::HashMap, io, sync::Arc};
 
@@ -22,8 +20,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::warn;
 
-use self::client_verifier::ClientVerifier;
 use super::certificates::{CRYPTO_PROVIDER, CertificateSnapshot};
+use crate::secrets::client_verifier::ClientVerifier;
 
 pub(super) const ALPN_HTTP2: &[u8] = b"h2";
 /// The protocols of an HTTPS listener, in order of preference.

@@ -16,14 +16,14 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use super::x509_v1;
-use crate::{
-    alt_names::SubjectAltNames,
-    edge::certificates::{Authorities, CRYPTO_PROVIDER},
+use super::{
+    credentials::{Authorities, CRYPTO_PROVIDER},
+    x509_v1,
 };
+use crate::alt_names::SubjectAltNames;
 
 #[derive(Debug)]
-pub(super) struct ClientVerifier {
+pub(crate) struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
     authorities: Authorities,
     validation: Arc<ClientValidation>,
@@ -31,7 +31,7 @@ pub(super) struct ClientVerifier {
 
 impl ClientVerifier {
     /// Fails if there is no usable CA.
-    pub(super) fn new(
+    pub(crate) fn new(
         validation: Arc<ClientValidation>,
         authorities: Authorities,
     ) -> Result<Self, VerifierBuilderError> {
@@ -47,7 +47,7 @@ impl ClientVerifier {
     }
 
     /// Returns the leaf of the chain that a completed handshake accepted, unless it was accepted without being valid.
-    pub(super) fn verified_leaf(&self, chain: &[CertificateDer<'static>]) -> Option<CertificateDer<'static>> {
+    pub(crate) fn verified_leaf(&self, chain: &[CertificateDer<'static>]) -> Option<CertificateDer<'static>> {
         let (leaf, issuers) = chain.split_first()?;
         let is_valid = !self.accepts_invalid() || self.verify(leaf, issuers, UnixTime::now()).is_ok();
         is_valid.then(|| leaf.clone())

@@ -9,7 +9,7 @@ use x509_parser::{
     prelude::{X509Certificate, X509Version},
 };
 
-use crate::edge::certificates::CRYPTO_PROVIDER;
+use super::credentials::CRYPTO_PROVIDER;
 
 fn parse_v1(der: &[u8]) -> Option<X509Certificate<'_>> {
     let (rest, leaf) = parse_x509_certificate(der).ok()?;
