@@ -231,7 +231,7 @@ impl InboundProxy {
         };
         let acceptor = BoundedAcceptor::new(listener, "inbound", settings.connections_max, &deps.metrics);
         let acceptor = acceptor.with_handshake_limits(handshake_limits);
-        let authorizer = InboundAuthorizer::new(&settings, &deps);
+        let authorizer = InboundAuthorizer::new(&settings, &served, &deps);
         let shared = Arc::new(InboundState {
             client_addresses: ClientAddressDialer::new(settings.pod_address),
             open_ports: pod_port::OpenPodPorts::new(),
@@ -307,6 +307,7 @@ impl InboundProxy {
 
     /// Replaces the served services. Called when the registry assigns endpoint IDs and on reload.
     pub fn set_services(&self, served: Vec<InboundService>) {
+        self.shared.authorizer.set_services(&served);
         self.shared.served.store(Arc::new(served));
         self.shared.served_changed.send_replace(());
     }

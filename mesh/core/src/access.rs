@@ -7,15 +7,17 @@ mod compiled;
 mod failover;
 mod mtls;
 mod selection;
+mod workload;
 
 pub use authorizer::{AccessPrediction, Authorizer, find_application_address, group_by_workload};
 pub use compiled::{
-    AccessDecision, AccessPolicies, AuditNote, DecisionReason, PolicyWorkload, UndecidedAttributes,
-    find_own_rate_limit_domain, find_rate_limit_domain, find_workload_objects, same_mesh_domains,
+    AccessDecision, AccessPolicies, AuditNote, DecisionReason, UndecidedAttributes, find_own_rate_limit_domain,
+    find_rate_limit_domain, find_workload_objects, same_mesh_domains,
 };
 pub use failover::{DenyBypass, FailoverDenial};
 pub use mtls::EffectiveMtlsModes;
 pub use selection::WorkloadIndex;
+pub use workload::PolicyWorkload;
 
 pub use crate::view::scope::objects_in_scope;
 

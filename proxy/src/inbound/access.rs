@@ -30,7 +30,7 @@ use http::{header::HOST, request};
 use mesh::rules::access::MtlsMode;
 use mesh::{
     identity::SpiffeId,
-    model::{Labels, Namespace, View},
+    model::{Labels, Namespace, ServiceName, View},
     net::service_dialer::ServiceDialer,
     ops::{LogThrottle, MetricsRegistry},
     route::AuthServiceEgress,
@@ -54,7 +54,7 @@ pub(crate) use self::{
     ext_proc::{ProcessorReply, build_process_call},
     refused::DenialResponse,
 };
-use super::{InboundConfig, InboundDeps, capacity::OverloadError};
+use super::{InboundConfig, InboundDeps, InboundService, capacity::OverloadError};
 use crate::http::headers::get_header_str;
 
 /// Rate limit for logging denials. All of them are counted.
@@ -65,6 +65,8 @@ pub(crate) struct InboundAuthorizer {
     own_id: SpiffeId,
     /// What policies select. Its labels change with the pod's.
     workload: watch::Sender<PolicyWorkload>,
+    /// What `targetRefs` select.
+    services: ArcSwap<Vec<ServiceName>>,
     current: ArcSwapOption<AccessPolicies>,
     /// Which ports require mutual TLS.
     modes: ArcSwap<EffectiveMtlsModes>,
@@ -140,7 +142,7 @@ impl ConnectionAttributes {
 type RequestWithClaims<'a> = (&'a request::Parts, Option<&'a JwtClaims>);
 
 impl InboundAuthorizer {
-    pub(crate) fn new(settings: &InboundConfig, deps: &InboundDeps) -> Self {
+    pub(crate) fn new(settings: &InboundConfig, served: &[InboundService], deps: &InboundDeps) -> Self {
         let own_id = deps.identity.id();
         // Workload certificates always name a namespace; otherwise assume `default`.
         let namespace = own_id.workload().map(|(namespace, _)| namespace);
@@ -160,6 +162,7 @@ impl InboundAuthorizer {
             &deps.metrics,
             &deps.tasks,
         );
+        guard.set_services(served);
         guard.apply_view(&deps.views.load());
         guard
     }
@@ -176,6 +179,7 @@ impl InboundAuthorizer {
         Self {
             workload: watch::Sender::new(workload),
             own_id,
+            services: ArcSwap::default(),
             current: ArcSwapOption::empty(),
             modes: ArcSwap::default(),
             generation: watch::Sender::new(0),
@@ -194,7 +198,9 @@ impl InboundAuthorizer {
         if view.region().is_some() {
             let workload = self.workload.borrow().clone();
             self.modes.store(EffectiveMtlsModes::compile(view, &workload).into());
-            self.set_policies(view, AccessPolicies::compile(view, &workload));
+            let served = self.services.load_full();
+            let policies = AccessPolicies::compile_for_services(view, &workload, Some(served.as_slice()));
+            self.set_policies(view, policies);
         }
     }
 
@@ -214,7 +220,13 @@ impl InboundAuthorizer {
             .send_if_modified(|workload| std::mem::replace(&mut workload.labels, labels) != workload.labels);
     }
 
-    /// Applies each new view and each change of the labels. Never returns.
+    pub(super) fn set_services(&self, served: &[InboundService]) {
+        let names = Arc::new(Vec::from_iter(served.iter().map(|it| it.service.clone())));
+        let has_changed = self.services.swap(Arc::clone(&names)) != names;
+        self.workload.send_if_modified(|_| has_changed);
+    }
+
+    /// Applies each new view and each change of the labels or services. Never returns.
     pub(crate) async fn watch_policies(&self, mut views: ViewReader) {
         let (mut seen, mut workload) = (Arc::new(View::default()), self.workload.subscribe());
         loop {

@@ -52,6 +52,21 @@ def check_http(site: Site) -> None:
     expect_outcomes("the Gateway, selected by its label", (visitor, "ledger"))
 
 
+def check_service_target(site: Site) -> None:
+    def allow(service: str, rule: object) -> None:
+        targets = [{"group": "", "kind": "Service", "name": service}]
+        site.put(build_object(SECURITY, "AuthorizationPolicy", f"for-{service}", targetRefs=targets, rules=[rule]))
+
+    old, new = (Request(CATALOG.replace("catalog", f"catalog-{it}"), method="POST") for it in ("old", "new"))
+    allow("ledger", READS)
+    expect_outcomes("only that Service", (GET, "ledger"), (POST, 403), (old, "old"))
+    site.put(build_policy("writers", "ALLOW", match_operation(methods=["POST"])))
+    expect_outcomes("the workload's own policy must allow it too", (GET, 403), (POST, 403))
+    allow("catalog", {})
+    allow("catalog-old", READS)
+    expect_outcomes("a second Service does not open the workload", (old, 403), (new, "new"))
+
+
 def check_tcp(site: Site) -> None:
     first, second = map(str, LEDGER_TCP_PORTS)
     # Calls within one machine are not captured, so the undeclared port is called from outside.

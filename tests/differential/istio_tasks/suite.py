@@ -56,6 +56,7 @@ GROUPS: Groups[Site] = {
         "claim-routing": authentication.check_claim_routing,
         "plugged-in-ca": authentication.check_plugged_in_ca,
         "authz-http": authorization.check_http,
+        "authz-service-target": authorization.check_service_target,
         "authz-tcp": authorization.check_tcp,
         "authz-jwt": authorization.check_jwt,
         "authz-custom": authorization.check_custom,

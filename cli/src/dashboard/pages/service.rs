@@ -204,6 +204,7 @@ async fn fetch_service_rules(client: &RegistryAdminClient, name: &str, endpoints
     let is_about = |rule: Spec| match &rule {
         Spec::Telemetry(telemetry) => selects(&telemetry.selector),
         Spec::Failover(policy) => policy.service.as_ref().is_none_or(|name| *name == service),
+        rule if !rule.target_services().is_empty() => rule.target_services().contains(&service.name()),
         rule => rule.inbound_selector().is_some_and(selects) || rule.services().contains(&&service),
     };
     let rows = lists.into_iter().flat_map(|list| list.objects);

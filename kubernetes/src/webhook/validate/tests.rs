@@ -65,7 +65,7 @@ fn object_that_another_controller_may_use_is_never_rejected() {
     };
     let gateway = json!({"group": GATEWAY_API, "kind": "Gateway", "name": "public"});
     let service = json!({"group": "", "kind": "Service", "name": "pay"});
-    let for_waypoint = json!({"targetRefs": [service]});
+    let for_waypoint = json!({"targetRefs": [{"kind": "ServiceEntry", "name": "pay"}]});
     let for_waypoint = build_object("security.istio.io", "AuthorizationPolicy", &for_waypoint);
     let istio = |kind: &str, spec: Value| build_object("networking.istio.io", kind, &spec);
     let tls = json!({"mode": "MUTUAL", "credentialName": "client"});

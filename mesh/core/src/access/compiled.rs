@@ -5,9 +5,9 @@ mod comparison;
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-use super::objects_in_scope;
+use super::{PolicyWorkload, objects_in_scope};
 use crate::{
-    model::{Endpoint, Labels, NODE_LABEL, NODE_ZONE_LABEL, Namespace},
+    model::{Labels, Namespace, ServiceName},
     rules::{
         ParsedObject, PathPrefixFilter, Spec,
         access::{
@@ -20,39 +20,14 @@ use crate::{
     view::View,
 };
 
-/// The workload that access policies are compiled for.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PolicyWorkload {
-    pub namespace: Namespace,
-    pub labels: Labels,
-    /// The workload's own trust domain and its configured aliases. `cluster.local` stands for these, and for the peers
-    /// that the region's SameMesh objects name.
-    pub mesh: Vec<TrustDomain>,
-}
-
-impl PolicyWorkload {
-    /// Describes the workload behind an endpoint. Trust domain aliases are omitted, since only its proxy knows them.
-    #[must_use]
-    pub fn from_endpoint(endpoint: &Endpoint) -> Self {
-        let account = endpoint.identity.workload();
-        let is_placement = |key: &str| key == NODE_LABEL || key == NODE_ZONE_LABEL;
-        Self {
-            namespace: account.map_or_else(|| endpoint.service.namespace().clone(), |(namespace, _)| namespace),
-            // Replicas on different nodes are one workload.
-            labels: match endpoint.labels.iter().any(|(key, _)| is_placement(key)) {
-                true => endpoint.labels.iter().filter(|(key, _)| !is_placement(key)).collect(),
-                false => endpoint.labels.clone(),
-            },
-            mesh: vec![endpoint.identity.trust_domain()],
-        }
-    }
-}
-
 /// An AuthorizationPolicy with its display name.
 #[derive(Clone, Debug)]
 struct NamedPolicy {
     name: Arc<str>,
     policy: Arc<AuthorizationPolicySpec>,
+    /// The target through which it applies. The ALLOW policies of each Service must admit a request, as at Istio's
+    /// waypoint, and so must the workload's own. Otherwise a policy for one Service would open the others.
+    service: Option<ServiceName>,
 }
 
 impl NamedPolicy {
@@ -132,7 +107,7 @@ pub fn find_workload_objects<'a>(
 ) -> impl Iterator<Item = &'a Arc<ParsedObject>> {
     let objects = list_unwaived_objects(view, &workload.namespace).into_iter();
     let is_only_for_ingress = |rule: &Spec| matches!(rule, Spec::Filter(filter) if filter.at_sidecar.is_empty());
-    objects.filter(move |parsed| selects_workload(parsed, workload) && !is_only_for_ingress(&parsed.rule))
+    objects.filter(move |parsed| selects_workload(view, parsed, workload, None) && !is_only_for_ingress(&parsed.rule))
 }
 
 fn list_unwaived_objects<'a>(view: &'a View, namespace: &Namespace) -> Vec<&'a Arc<ParsedObject>> {
@@ -141,8 +116,19 @@ fn list_unwaived_objects<'a>(view: &'a View, namespace: &Namespace) -> Vec<&'a A
     objects
 }
 
-fn selects_workload(parsed: &ParsedObject, workload: &PolicyWorkload) -> bool {
+fn selects_workload(
+    view: &View,
+    parsed: &ParsedObject,
+    workload: &PolicyWorkload,
+    served: Option<&[ServiceName]>,
+) -> bool {
     get_workload_selector(parsed).is_some_and(|selector| workload.labels.has_all(selector))
+        && !workload.is_outside_targets(view, parsed, served)
+}
+
+/// Splits sorted ALLOW policies into the groups that must each admit a request.
+fn group_by_target(allow: &[NamedPolicy]) -> impl Iterator<Item = &[NamedPolicy]> {
+    allow.chunk_by(|one, other| one.service == other.service)
 }
 
 /// Returns an access control object's workload selector, or `None` if it applies to no workload. As in Istio, that
@@ -184,8 +170,19 @@ impl AccessPolicies {
     /// Compiles the policies in `view` that apply to `workload`. Returns `None` if there are none.
     #[must_use]
     pub fn compile(view: &View, workload: &PolicyWorkload) -> Option<Self> {
-        let applies = |parsed: &ParsedObject| selects_workload(parsed, workload);
-        Self::compile_selected(view, workload, applies, |filter| &filter.at_sidecar)
+        Self::compile_for_services(view, workload, None)
+    }
+
+    /// Like [`Self::compile`]. Without `served`, the workload's services are those with an endpoint that has its labels.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn compile_for_services(
+        view: &View,
+        workload: &PolicyWorkload,
+        served: Option<&[ServiceName]>,
+    ) -> Option<Self> {
+        let applies = |parsed: &ParsedObject| selects_workload(view, parsed, workload, served);
+        Self::compile_selected(view, workload, served, applies, |filter| &filter.at_sidecar)
     }
 
     /// Compiles the policies of an ingress: those that select it as a workload, and those that target its Gateway of the
@@ -196,14 +193,15 @@ impl AccessPolicies {
             let is_in_namespace = *parsed.object.id.namespace() == workload.namespace;
             let mut targets = parsed.rule.policy_targets().iter();
             let is_targeted = gateway.is_some_and(|name| targets.any(|target| target.includes(name, is_in_namespace)));
-            is_targeted || selects_workload(parsed, workload)
+            is_targeted || selects_workload(view, parsed, workload, Some(&[]))
         };
-        Self::compile_selected(view, workload, applies, |filter| &filter.at_ingress)
+        Self::compile_selected(view, workload, Some(&[]), applies, |filter| &filter.at_ingress)
     }
 
     fn compile_selected(
         view: &View,
         workload: &PolicyWorkload,
+        served: Option<&[ServiceName]>,
         applies: impl Fn(&ParsedObject) -> bool,
         patches: fn(&RateLimitFilter) -> &envoy::RateLimitPatches,
     ) -> Option<Self> {
@@ -230,8 +228,12 @@ impl AccessPolicies {
             let name: Arc<str> = parsed.object.id.to_string().into();
             match &parsed.rule {
                 Spec::Policy(policy) => {
-                    let policy = Arc::clone(policy);
-                    access.add_policy(NamedPolicy { name, policy }, provider);
+                    let targets = workload.find_targets(view, parsed, served);
+                    let untargeted = targets.is_empty().then_some(None);
+                    for service in targets.into_iter().map(Some).chain(untargeted) {
+                        let (name, policy) = (Arc::clone(&name), Arc::clone(policy));
+                        access.add_policy(NamedPolicy { name, policy, service }, provider);
+                    }
                 }
                 Spec::Tokens(tokens) => access.issuers.extend_from_slice(&tokens.issuers),
                 Spec::Limits(limits) => access.limits.push((name, Arc::clone(limits))),
@@ -259,7 +261,8 @@ impl AccessPolicies {
             (PolicyAction::Allow, false) => &mut self.allow,
             (PolicyAction::Allow, true) => &mut self.dry_run_allow,
         };
-        list.push(named);
+        let at = list.partition_point(|other| other.service <= named.service);
+        list.insert(at, named);
     }
 
     fn is_empty(&self) -> bool {
@@ -348,7 +351,7 @@ impl AccessPolicies {
     pub fn is_allowed_without_notes(&self, call: &AccessRequest<'_>) -> bool {
         let matches = |named: &NamedPolicy| named.matching_rule(call, &self.mesh).is_some();
         let any_matches = |policies: &[NamedPolicy]| policies.iter().any(matches);
-        let lets_in = |deny, allow: &[NamedPolicy]| !any_matches(deny) && (allow.is_empty() || any_matches(allow));
+        let lets_in = |deny, allow: &[NamedPolicy]| !any_matches(deny) && group_by_target(allow).all(any_matches);
         lets_in(&self.deny, &self.allow)
             && lets_in(&self.dry_run_deny, &self.dry_run_allow)
             && !any_matches(&self.audit)
@@ -363,13 +366,14 @@ impl AccessPolicies {
         if let Some(reason) = self.first_match(deny, call) {
             return AccessDecision::Refused(reason);
         }
-        let Some(oldest) = allow.first() else {
-            return AccessDecision::Free;
-        };
-        match self.first_match(allow, call) {
-            Some(reason) => AccessDecision::Allowed(reason),
-            None => AccessDecision::Refused(DecisionReason::Nobody(Arc::clone(&oldest.name), allow.len() - 1)),
+        let mut decision = AccessDecision::Free;
+        for group in group_by_target(allow) {
+            let Some(reason) = self.first_match(group, call) else {
+                return AccessDecision::Refused(DecisionReason::Nobody(Arc::clone(&group[0].name), group.len() - 1));
+            };
+            decision = AccessDecision::Allowed(reason);
         }
+        decision
     }
 
     fn first_match(&self, policies: &[NamedPolicy], call: &AccessRequest<'_>) -> Option<DecisionReason> {
@@ -381,8 +385,9 @@ impl AccessPolicies {
     pub(super) fn undecided_attributes(&self, call: &AccessRequest<'_>) -> UndecidedAttributes {
         let mut open = UndecidedAttributes::default();
         let worst_case = call.with_unspecified(UnspecifiedMode::Against);
-        let is_allowed = self.first_match(&self.allow, &worst_case).is_some();
-        let allow = self.allow.iter().filter(|_| !is_allowed);
+        let allow = group_by_target(&self.allow)
+            .filter(|group| self.first_match(group, &worst_case).is_none())
+            .flatten();
         let custom = self.custom.iter().map(|(named, _)| named);
         for named in self.deny.iter().chain(custom).chain(allow) {
             let grants = named.policy.action == PolicyAction::Allow;

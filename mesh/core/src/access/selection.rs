@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use super::compiled::get_workload_selector;
 use crate::{
-    model::{Labels, Namespace},
+    model::{Labels, Namespace, ServiceName},
     rules::{FieldFinding, ParsedObject, Spec, access::is_root_namespace},
     view::View,
 };
@@ -47,6 +47,15 @@ impl<'a> WorkloadIndex<'a> {
     pub fn check_selector(&self, parsed: &'a ParsedObject) -> Option<FieldFinding> {
         let id = &parsed.object.id;
         let labels = get_workload_selector(parsed).filter(|_| Some(id.region()) == self.view.region())?;
+        for name in parsed.rule.target_services() {
+            if !ServiceName::new(name, id.namespace().clone()).is_ok_and(|it| self.view.service(&it).is_some()) {
+                let text = format!(
+                    "matches no workload: {} has no service {name:?}; check the name",
+                    id.namespace()
+                );
+                return Some(FieldFinding::warning("spec.targetRefs", text));
+            }
+        }
         let namespace = Some(id.namespace()).filter(|namespace| !is_root_namespace(namespace));
         let with_label = |(key, value)| self.by_label.get(&(namespace, key, value));
         let sets = labels

@@ -133,7 +133,7 @@ fn find_recipients(parsed: &ParsedObject) -> Vec<Recipients> {
             callers.unwrap_or(all)
         }
         _ if is_root_namespace(namespace) => all,
-        rule if !rule.policy_targets().is_empty() => Vec::new(),
+        rule if !rule.policy_targets().is_empty() && rule.target_services().is_empty() => Vec::new(),
         // TLS is for external hosts, which no sidecar loads.
         Spec::Destinations(rule) if rule.has_tls() => all,
         Spec::Destinations(rule) => callers_of(&rule.host).map_or(all, |callers| vec![callers]),

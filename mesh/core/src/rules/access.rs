@@ -46,8 +46,8 @@ pub fn is_root_namespace(namespace: &Namespace) -> bool {
 pub(super) fn read_selector(spec: &SpecField<'_>) -> Labels {
     for target in ["targetRef", "targetRefs"].map(|key| spec.get(key)) {
         target.reject_if_present(
-            "is supported only for Gateways, in an AuthorizationPolicy, RequestAuthentication or RequestLimit; choose \
-             workloads by selector.matchLabels",
+            "is supported only for Gateways and Services, in an AuthorizationPolicy, RequestAuthentication or \
+             RequestLimit; choose workloads by selector.matchLabels",
         );
     }
     let labels = spec.get("selector").get("matchLabels");

@@ -119,11 +119,12 @@ impl Spec {
         }
     }
 
-    /// Returns the workload selector of an inbound policy, or `None` for other kinds.
+    /// Returns the workload selector of an inbound policy, or `None` for other kinds. That of a policy for Services is
+    /// empty, since any workload of the namespace may serve them.
     #[must_use]
     pub fn inbound_selector(&self) -> Option<&Labels> {
         match self {
-            _ if !self.policy_targets().is_empty() => None,
+            _ if !self.policy_targets().is_empty() && self.target_services().is_empty() => None,
             Self::Policy(policy) => Some(&policy.selector),
             Self::PeerMode(mode) => Some(&mode.selector),
             Self::Tokens(tokens) => Some(&tokens.selector),
@@ -134,7 +135,14 @@ impl Spec {
         }
     }
 
-    /// Returns the Gateways that an access policy applies to instead of workloads.
+    /// Returns the names of the Services in an access policy's `targetRefs`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn target_services(&self) -> Vec<&str> {
+        self.policy_targets().iter().filter_map(|it| it.service()).collect()
+    }
+
+    /// Returns an access policy's `targetRefs`.
     #[must_use]
     pub fn policy_targets(&self) -> &[super::access::PolicyTarget] {
         match self {

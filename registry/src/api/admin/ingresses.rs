@@ -43,7 +43,7 @@ pub(super) fn selects_ingress(parsed: &ParsedObject, ingresses: &[RegisteredIngr
     let is_enforced = match &parsed.rule {
         Spec::Filter(filter) => filter.applies_to_ingress,
         Spec::PeerMode(_) | Spec::Priorities(_) => false,
-        _ => true,
+        rule => rule.target_services().is_empty(),
     };
     let Some(labels) = parsed.rule.inbound_selector().filter(|_| is_enforced) else {
         return false;

@@ -283,7 +283,8 @@ fn cross_validate_objects(
                 step.warn("spec.rules", &bypass.to_string());
             }
         }
-        let has_selector = parsed.rule.inbound_selector().is_some_and(|labels| !labels.is_empty());
+        let has_selector = parsed.rule.inbound_selector().is_some_and(|labels| !labels.is_empty())
+            || !parsed.rule.target_services().is_empty();
         let unmatched = has_selector.then(|| workloads.check_selector(parsed)).flatten();
         let unmatched = unmatched.filter(|_| !ingresses::selects_ingress(parsed, &ingresses));
         let findings = reviewer.review(parsed).into_iter().chain(gateways.review(parsed));

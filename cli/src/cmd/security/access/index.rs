@@ -19,7 +19,10 @@ type SelectorLabel<'a> = Option<(&'a str, &'a str)>;
 
 /// An index of the local region's access policies. Each is keyed by its namespace (none for the root namespace) and by
 /// the least common label of its selector.
-pub(super) struct SelectorIndex<'a>(HashMap<(Option<&'a Namespace>, SelectorLabel<'a>), Vec<&'a Arc<ParsedObject>>>);
+pub(super) struct SelectorIndex<'a>(
+    HashMap<(Option<&'a Namespace>, SelectorLabel<'a>), Vec<&'a Arc<ParsedObject>>>,
+    &'a View,
+);
 
 impl<'a> SelectorIndex<'a> {
     pub(super) fn new(view: &'a View) -> Self {
@@ -37,7 +40,7 @@ impl<'a> SelectorIndex<'a> {
             let rarest = selector.iter().min_by_key(|label| uses.get(label).copied());
             index.entry((namespace, rarest)).or_default().push(parsed);
         }
-        Self(index)
+        Self(index, view)
     }
 
     /// The access policies that select any of the workloads, oldest first.
@@ -48,7 +51,9 @@ impl<'a> SelectorIndex<'a> {
                 let filed = [Some(&workload.namespace), None].map(|namespace| self.0.get(&(namespace, label)));
                 for parsed in filed.into_iter().flatten().flatten() {
                     let selector = parsed.rule.inbound_selector();
-                    if selector.is_some_and(|selector| workload.labels.has_all(selector)) {
+                    if selector.is_some_and(|selector| workload.labels.has_all(selector))
+                        && !workload.is_outside_targets(self.1, parsed, None)
+                    {
                         found.insert(parsed.creation_order(), *parsed);
                     }
                 }

@@ -22,6 +22,8 @@ fn full_request_authentication_is_accepted() {
     }));
     assert_eq!(collect_findings(&full), [""; 0]);
     full["spec"]["targetRefs"] = json!([{"group": "", "kind": "Service", "name": "foo"}]);
+    assert_eq!(collect_findings(&full), [""; 0]);
+    full["spec"]["targetRefs"][0]["kind"] = json!("ServiceEntry");
     assert_finding(&full, "refused", "spec.targetRefs", "selector.matchLabels");
 }
 

@@ -22,7 +22,7 @@ use crate::{
 pub struct RequestLimitSpec {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
-    /// The Gateways that it applies to. If there are any, it selects no workload.
+    /// The Gateways and Services that it applies to, in place of the selector.
     pub targets: Vec<PolicyTarget>,
     /// Top-level descriptors, each evaluated independently.
     pub descriptors: Vec<LimitDescriptor>,

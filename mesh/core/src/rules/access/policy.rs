@@ -35,7 +35,7 @@ pub enum PolicyAction {
 pub struct AuthorizationPolicySpec {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
-    /// The Gateways that it applies to. If there are any, it selects no workload.
+    /// The Gateways and Services that it applies to, in place of the selector.
     pub targets: Vec<PolicyTarget>,
     pub action: PolicyAction,
     /// Dry run: the policy is evaluated and counted, but not enforced.
@@ -273,10 +273,10 @@ fn read_source(source: &SpecField<'_>, own: &Namespace, targets: &[PolicyTarget]
             list.reject(format!("has more than {ACCOUNTS_MAX} entries"));
         }
     }
-    // Only an ingress enforces a policy with targets, and it knows the client's address.
+    // Only an ingress enforces a policy for Gateways, and it knows the client's address.
     let present = |keys: [&str; 2]| {
         let lists = keys.map(|key| source.get(key).present()).into_iter().flatten();
-        lists.filter(|_| targets.is_empty())
+        lists.filter(|_| targets.is_empty() || targets.iter().any(|it| it.service().is_some()))
     };
     for list in present(["ipBlocks", "notIpBlocks"]) {
         list.warn_keep_checking("is the address of the connection: clients in other clusters have a gateway's address");

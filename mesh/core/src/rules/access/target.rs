@@ -1,4 +1,4 @@
-//! `targetRefs`: attaches a policy to Gateways instead of workloads. Deterministic, no I/O.
+//! `targetRefs`: attaches a policy to Gateways or Services. Deterministic, no I/O.
 
 use serde_json::Value;
 
@@ -18,6 +18,9 @@ pub enum PolicyTarget {
     Gateway(Box<str>),
     /// The Gateways of a class in the policy's namespace, or in the region if that is a root namespace.
     GatewayClass(Box<str>),
+    /// The workloads of a service in the policy's namespace.
+    #[doc(hidden)]
+    Service(Box<str>),
 }
 
 impl PolicyTarget {
@@ -26,10 +29,18 @@ impl PolicyTarget {
         match self {
             Self::Gateway(target) => is_in_policy_namespace && **target == *name,
             Self::GatewayClass(class) => &**class == GATEWAY_CLASS,
+            Self::Service(_) => false,
         }
     }
 
-    /// Reads the kind and name of a reference, ignoring its other fields.
+    pub(crate) fn service(&self) -> Option<&str> {
+        match self {
+            Self::Service(name) => Some(&**name),
+            Self::Gateway(_) | Self::GatewayClass(_) => None,
+        }
+    }
+
+    /// Reads the kind and name of a reference to Gateways, ignoring its other fields.
     pub(in crate::rules) fn from_reference(reference: &Value) -> Option<Self> {
         let name = reference["name"].as_str().filter(|name| !name.is_empty())?.into();
         match reference["kind"].as_str()? {
@@ -46,7 +57,7 @@ pub(super) fn read_selector_or_targets(spec: &SpecField<'_>) -> (Labels, Vec<Pol
     let mut references = list.items();
     references.extend(spec.get("targetRef").present());
     let is_gateway = |reference: &SpecField<'_>| reference.peek().and_then(PolicyTarget::from_reference).is_some();
-    if references.is_empty() || !references.iter().all(is_gateway) {
+    if references.is_empty() || !references.iter().all(|it| is_gateway(it) || is_service(it)) {
         return (read_selector(spec), Vec::new());
     }
     let selector = spec.get("selector");
@@ -60,7 +71,32 @@ pub(super) fn read_selector_or_targets(spec: &SpecField<'_>) -> (Labels, Vec<Pol
     (labels, references.iter().filter_map(read_target).collect())
 }
 
+fn is_service(reference: &SpecField<'_>) -> bool {
+    reference.peek().is_some_and(|it| it["kind"] == "Service")
+}
+
+fn read_service(reference: &SpecField<'_>) -> Option<PolicyTarget> {
+    reference.skip_keys(&["kind"]);
+    let group = reference.get("group");
+    if !matches!(group.text(), None | Some("" | "core")) {
+        group.reject("is not the group of a Service; leave it out");
+    }
+    let (namespace, section) = (reference.get("namespace"), reference.get("sectionName"));
+    namespace.reject_if_present("is not supported; put the policy in the namespace of the Service");
+    section.reject_if_present("is not supported; a policy applies to all ports, so match ports in its rules");
+    let name = reference.get("name").required();
+    match name.text()? {
+        text if text.is_empty() || text.contains(['.', '/', '*']) => {
+            name.reject_as_none("is not the name of a Service; write it without a namespace")
+        }
+        text => Some(PolicyTarget::Service(text.into())),
+    }
+}
+
 fn read_target(reference: &SpecField<'_>) -> Option<PolicyTarget> {
+    if is_service(reference) {
+        return read_service(reference);
+    }
     reference.skip_keys(&["kind", "name"]);
     let group = reference.get("group");
     if group.text().is_some_and(|group| group != TARGET_GROUP) {

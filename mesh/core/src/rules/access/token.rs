@@ -23,7 +23,7 @@ const JWKS_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RequestAuthenticationSpec {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
-    /// The Gateways that it applies to. If there are any, it selects no workload.
+    /// The Gateways and Services that it applies to, in place of the selector.
     pub targets: Vec<PolicyTarget>,
     /// The accepted issuers.
     pub issuers: Vec<JwtRule>,

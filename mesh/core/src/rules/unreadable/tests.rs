@@ -184,7 +184,7 @@ fn an_unreadable_condition_matches_in_a_deny_and_not_in_an_allow() {
             "ynyy",
         ),
         (
-            json!({"targetRefs": [{"kind": "Service", "name": "pay"}], "rules": [{}]}),
+            json!({"targetRefs": [{"kind": "Service", "name": "pay.shop"}], "rules": [{}]}),
             "nnnn",
         ),
         (
