@@ -264,7 +264,7 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
     }
     let shared_volume = options.spiffe.then(spiffe::build_volume);
     let volumes = sidecar::build_volumes(sidecar::DATA_VOLUME, sidecar::TOKEN_VOLUME);
-    for volume in volumes.into_iter().chain(shared_volume) {
+    for volume in volumes.into_iter().chain(shared_volume).chain(options.volumes.clone()) {
         // A copy of a pod without its init containers still has the volumes.
         if !iter_spec_list(pod, "volumes").any(|existing| existing["name"] == volume["name"]) {
             patch.insert(pod, &["spec", "volumes"], "-", volume);

@@ -70,6 +70,10 @@ pub(super) struct InjectOptions {
     pub(super) spiffe: bool,
     /// `isthmus.dev/spiffe-federates-with`: the foreign trust domains whose bundles they get. Default none.
     pub(super) federates_with: Vec<String>,
+    /// `sidecar.istio.io/userVolume`: further volumes of the pod. Default none.
+    pub(super) volumes: Vec<Value>,
+    /// `sidecar.istio.io/userVolumeMount`: further mounts of the proxy, for the files that rules name. Default none.
+    pub(super) mounts: Vec<Value>,
 }
 
 impl InjectOptions {
@@ -90,6 +94,8 @@ impl InjectOptions {
             log: parse_log_filter(pod, "isthmus.dev/log")?,
             spiffe: parse_switch(pod, "isthmus.dev/spiffe")?,
             federates_with: parse_trust_domains(pod, "isthmus.dev/spiffe-federates-with")?,
+            volumes: parse_named_objects(pod, "sidecar.istio.io/userVolume")?,
+            mounts: parse_named_objects(pod, "sidecar.istio.io/userVolumeMount")?,
         })
     }
 }
@@ -122,6 +128,26 @@ fn parse_switch(pod: &Value, key: &'static str) -> Result<bool, InjectAnnotation
         matches!(text, "enabled" | "disabled").then_some(text)
     })?;
     Ok(value == Some("enabled"))
+}
+
+/// Reads a JSON map from names to objects, or a list of objects with names.
+fn parse_named_objects(pod: &Value, key: &'static str) -> Result<Vec<Value>, InjectAnnotationError> {
+    let with_name = |(name, mut object): (String, Value)| {
+        object.as_object_mut()?.entry("name").or_insert(Value::String(name));
+        Some(object)
+    };
+    let objects =
+        parse_annotation(
+            pod,
+            key,
+            "write a JSON map from volume names to objects",
+            |text| match serde_json::from_str::<Value>(text).ok()? {
+                Value::Array(list) => list.iter().all(|it| it["name"].is_string()).then_some(list),
+                Value::Object(map) => map.into_iter().map(with_name).collect(),
+                _ => None,
+            },
+        )?;
+    Ok(objects.unwrap_or_default())
 }
 
 fn parse_trust_domains(pod: &Value, key: &'static str) -> Result<Vec<String>, InjectAnnotationError> {

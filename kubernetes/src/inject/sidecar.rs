@@ -74,6 +74,7 @@ pub(super) fn build_proxy_container(
         json!({"name": TOKEN_VOLUME, "mountPath": TOKEN_FILE.trim_end_matches("/token"), "readOnly": true}),
     ];
     mounts.extend(options.spiffe.then(spiffe::build_proxy_mount));
+    mounts.extend_from_slice(&options.mounts);
     json!({
         "name": PROXY,
         "image": mesh.image,

@@ -61,7 +61,7 @@ pub(crate) fn report(input: &Input<'_>) {
             .iter()
             .find(|(names, _)| names.split(' ').any(|known| known == name))
         {
-            _ if field.is_consumed() => {}
+            _ if field.is_consumed() || matches!(name, "userVolume" | "userVolumeMount") => {}
             Some((_, advice)) => field.note(format!("has no effect; {advice}")),
             None => field.note("has no effect"),
         }
