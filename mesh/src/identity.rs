@@ -14,6 +14,8 @@ mod verified_peer;
 mod verify;
 
 pub use application::{APPLICATION_UNIT, is_application_certificate};
+#[doc(hidden)]
+pub use crypto::certificate_fingerprint;
 pub use crypto::verify_signature;
 pub(crate) use crypto::{signature_algorithms, signature_methods};
 pub use csr::KeyRequest;

@@ -7,8 +7,10 @@ mod admit;
 mod application;
 mod capacity;
 mod client_address;
+mod client_cert;
 mod concurrency;
 mod connection;
+mod default_endpoint;
 mod deliver;
 mod delivery_error;
 mod fault;
@@ -17,6 +19,8 @@ mod plain;
 mod pod_port;
 mod service_gate;
 mod settings;
+mod terminate;
+mod tls_files;
 mod tunnel;
 mod validate;
 
@@ -125,6 +129,7 @@ pub(crate) struct InboundState {
     client_addresses: ClientAddressDialer,
     open_ports: pod_port::OpenPodPorts,
     service_gate: service_gate::ServiceGate,
+    tls_files: tls_files::TlsFileCache,
     builtin: OnceLock<Box<dyn BuiltinService>>,
     pub(crate) served: ArcSwap<Vec<InboundService>>,
     /// Notifies open connections that the workload's services have changed.
@@ -146,9 +151,17 @@ pub(crate) struct InboundState {
 
 impl InboundState {
     /// Connects to a TCP port of the application on behalf of a client.
-    async fn connect_application(&self, origin: &access::ConnectionAttributes) -> Result<TcpStream, DialError> {
+    async fn connect_application(
+        &self,
+        origin: &access::ConnectionAttributes,
+        to: SocketAddr,
+    ) -> Result<TcpStream, DialError> {
         match &self.settings.application_dialer {
-            Some(dialer) => dialer.0(origin.to).await,
+            Some(dialer) => dialer.0(to).await,
+            None if to != origin.to => {
+                let origin = access::ConnectionAttributes { to, ..origin.clone() };
+                Box::pin(self.client_addresses.dial(&origin, self.settings.connect_timeout)).await
+            }
             None => self.client_addresses.dial(origin, self.settings.connect_timeout).await,
         }
     }
@@ -236,6 +249,7 @@ impl InboundProxy {
             client_addresses: ClientAddressDialer::new(settings.pod_address),
             open_ports: pod_port::OpenPodPorts::new(),
             service_gate: service_gate::ServiceGate::default(),
+            tls_files: tls_files::TlsFileCache::default(),
             builtin: OnceLock::new(),
             callers: KeyedLimiter::new(settings.connections_per_caller),
             capacity: LoadShedder::new(settings.capacity_rps),

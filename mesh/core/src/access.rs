@@ -7,6 +7,7 @@ mod compiled;
 mod failover;
 mod mtls;
 mod selection;
+mod transport;
 mod workload;
 
 pub use authorizer::{AccessPrediction, Authorizer, find_application_address, group_by_workload};
@@ -17,6 +18,8 @@ pub use compiled::{
 pub use failover::{DenyBypass, FailoverDenial};
 pub use mtls::EffectiveMtlsModes;
 pub use selection::WorkloadIndex;
+#[doc(hidden)]
+pub use transport::InboundTransport;
 pub use workload::PolicyWorkload;
 
 pub use crate::view::scope::objects_in_scope;

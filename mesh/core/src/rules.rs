@@ -45,6 +45,8 @@ pub use isthmus::selector::{SelectedPort, ServiceSelectorSpec, TargetPort};
 pub use istio::destination_rule::{DestinationRuleSpec, EndpointSubset};
 pub use istio::service_entry::{ServiceEntryEndpoint, ServiceEntryPort, ServiceEntrySpec};
 pub use istio::sidecar::SidecarSpec;
+#[doc(hidden)]
+pub use istio::sidecar_listener::{SidecarListener, SidecarTls};
 pub use istio::telemetry;
 pub use istio::workload_entry::WorkloadEntrySpec;
 pub use matching::host::{RouteDestination, RuleHost, read_host};

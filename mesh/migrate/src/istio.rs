@@ -6,11 +6,12 @@ use mesh_core::{
     rules::{FindingSeverity, join_field_path, parse_object},
     yaml::read_documents,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     detect::SourceMesh,
     input::Input,
+    names::ROOT_NAMESPACE,
     output::Output,
     report::Severity,
     source::{Field, Source},
@@ -187,6 +188,20 @@ fn report_mesh_config(input: &Input<'_>, origin: &Field<'_>, config: &Value, out
                 "write cluster.local in policies, or their DENY rules stop matching",
             ),
             "extensionProviders" => continue,
+            "meshMTLS" if value["minProtocolVersion"] == "TLSV1_3" => {
+                let object = output.add(
+                    origin,
+                    "PeerAuthentication",
+                    ROOT_NAMESPACE,
+                    "min-tls-version",
+                    json!({}),
+                );
+                object["metadata"]["annotations"] = json!({"isthmus.dev/min-tls-version": "1.3"});
+                if value.as_object().is_some_and(|fields| fields.len() == 1) {
+                    continue;
+                }
+                (Note, "only its minProtocolVersion is converted")
+            }
             "defaultProviders" => (Note, "write a Telemetry"),
             "serviceSettings" => (
                 Error,

@@ -149,6 +149,14 @@ fn what_osm_may_have_denied_by_default_is_reported() {
 }
 
 #[test]
+fn minimum_tls_version_becomes_an_annotation() {
+    let spec = "meshConfig: {meshMTLS: {minProtocolVersion: TLSV1_3}}";
+    let converted = convert(&object("install.istio.io", "IstioOperator", "a", spec), None);
+    let annotations = &converted.migration.objects[0]["metadata"]["annotations"];
+    assert_eq!(annotations["isthmus.dev/min-tls-version"], "1.3");
+}
+
+#[test]
 fn extension_providers_become_a_collector_and_external_authorizations() {
     let spec = "meshConfig: {extensionProviders: [{name: opa, envoyExtAuthzGrpc: {service: opa.auth, port: '9191'}}, \
                 {name: jaeger, opentelemetry: {service: jaeger.tracing, port: 4317}}]}";

@@ -48,3 +48,10 @@ macro_rules! signature_methods {
     };
 }
 pub(crate) use signature_methods;
+
+/// The SHA-256 digest of a certificate, in hexadecimal.
+#[must_use]
+pub fn certificate_fingerprint(der: &[u8]) -> String {
+    let digest = <sha2::Sha256 as sha2::Digest>::digest(der);
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}

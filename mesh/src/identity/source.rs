@@ -219,6 +219,13 @@ impl LocalIdentity {
         self.cached_server_config(client_auth, alpn, TlsProfile::DataPlane)
     }
 
+    /// Like [`Self::server_config`], without TLS 1.2.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tls13_server_config(&self, client_auth: ClientAuth, alpn: Alpn) -> Arc<rustls::ServerConfig> {
+        self.cached_server_config(client_auth, alpn, TlsProfile::DataPlaneTls13)
+    }
+
     /// Returns the TLS server configuration for control plane connections (TLS 1.3 and HTTP/2 only), cached per
     /// generation. It accepts revoked clients, so that the server can tell them why it refuses their calls.
     #[must_use]

@@ -34,6 +34,8 @@ pub(super) enum TlsProfile {
     ControlPlane,
     /// TLS 1.3 and 1.2, between workloads, since Istio peers may only support 1.2.
     DataPlane,
+    /// TLS 1.3 only, between workloads.
+    DataPlaneTls13,
 }
 
 const TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
@@ -41,7 +43,7 @@ const TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS
 impl TlsProfile {
     const fn versions(self) -> &'static [&'static rustls::SupportedProtocolVersion] {
         match self {
-            Self::ControlPlane => TLS13_ONLY,
+            Self::ControlPlane | Self::DataPlaneTls13 => TLS13_ONLY,
             Self::DataPlane => rustls::ALL_VERSIONS,
         }
     }
@@ -140,7 +142,7 @@ pub(super) fn build_server_config(
         expect: None,
         client_auth,
         // The control plane refuses a revoked client after the handshake, with a reason.
-        refuses_revoked: profile == TlsProfile::DataPlane,
+        refuses_revoked: profile != TlsProfile::ControlPlane,
     };
     let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(profile.versions())

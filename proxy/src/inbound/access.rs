@@ -35,7 +35,7 @@ use mesh::{
     ops::{LogThrottle, MetricsRegistry},
     route::AuthServiceEgress,
     rules::access::{
-        self, AccessPolicies, AuditNote, DecisionReason, EffectiveMtlsModes, IngressClient, JwtClaims, NormalizedPath,
+        self, AccessPolicies, AuditNote, DecisionReason, InboundTransport, IngressClient, JwtClaims, NormalizedPath,
         PolicyWorkload, PriorityClass,
     },
     runtime::{TaskSupervisor, clock},
@@ -68,8 +68,9 @@ pub(crate) struct InboundAuthorizer {
     /// What `targetRefs` select.
     services: ArcSwap<Vec<ServiceName>>,
     current: ArcSwapOption<AccessPolicies>,
-    /// Which ports require mutual TLS.
-    modes: ArcSwap<EffectiveMtlsModes>,
+    pub(super) transport: ArcSwap<InboundTransport>,
+    /// Notifies open connections that a Sidecar's listeners have changed.
+    pub(super) listeners_changed: watch::Sender<()>,
     /// Incremented on each policy update. Zero means that no catalog view has arrived yet, so no client is admitted.
     generation: watch::Sender<u64>,
     keyring: JwtAuthenticator,
@@ -84,6 +85,7 @@ pub(crate) struct InboundAuthorizer {
 }
 
 /// The connection attributes that policies match on.
+#[derive(Clone)]
 pub(crate) struct ConnectionAttributes {
     /// The client's identity; `None` for an unauthenticated client outside the mesh.
     pub(crate) caller: Option<SpiffeId>,
@@ -181,7 +183,8 @@ impl InboundAuthorizer {
             own_id,
             services: ArcSwap::default(),
             current: ArcSwapOption::empty(),
-            modes: ArcSwap::default(),
+            transport: ArcSwap::default(),
+            listeners_changed: watch::Sender::new(()),
             generation: watch::Sender::new(0),
             keyring: JwtAuthenticator::default(),
             providers: ExtAuthzClient::new(dialer.clone(), tasks.clone()),
@@ -197,7 +200,10 @@ impl InboundAuthorizer {
     fn apply_view(&self, view: &View) {
         if view.region().is_some() {
             let workload = self.workload.borrow().clone();
-            self.modes.store(EffectiveMtlsModes::compile(view, &workload).into());
+            let transport = Arc::new(InboundTransport::compile(view, &workload));
+            if self.transport.swap(Arc::clone(&transport)).listeners != transport.listeners {
+                self.listeners_changed.send_replace(());
+            }
             let served = self.services.load_full();
             let policies = AccessPolicies::compile_for_services(view, &workload, Some(served.as_slice()));
             self.set_policies(view, policies);
@@ -259,7 +265,7 @@ impl InboundAuthorizer {
 
     /// Rejects a plaintext client if the port requires mutual TLS.
     fn check_mtls_mode(&self, origin: &ConnectionAttributes) -> Result<(), DecisionReason> {
-        let refusal = origin.with_attributes(None, |call| self.modes.load().plaintext_denial(call));
+        let refusal = origin.with_attributes(None, |call| self.transport.load().modes.plaintext_denial(call));
         refusal.map_or(Ok(()), Err)
     }
 
@@ -277,7 +283,7 @@ impl InboundAuthorizer {
     }
 
     pub(super) fn is_strict(&self, port: u16) -> bool {
-        matches!(self.modes.load().for_port(port), Some((MtlsMode::Strict, _)))
+        matches!(self.transport.load().modes.for_port(port), Some((MtlsMode::Strict, _)))
     }
 
     /// Authorizes a request and returns its JWT claims. Rewrites the path to the normalized form that the policies saw.

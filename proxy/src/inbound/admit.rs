@@ -42,6 +42,12 @@ pub(crate) enum AdmissionError {
     Policy(SpiffeId, DecisionReason),
     #[error("a caller outside the mesh is refused: {0}")]
     PlaintextDenied(DecisionReason),
+    #[error("a Sidecar requires its own TLS on port {0}; declare the service's port as TCP, and call it with TLS")]
+    NeedsTls(u16),
+    #[error("the Sidecar's listener on port {0} is closed: {1}")]
+    ListenerClosed(u16, String),
+    #[error("a PeerAuthentication requires TLS 1.3")]
+    TlsVersion,
     #[error("caller {0} has too many connections (inbound.connections_per_caller)")]
     TooManyConnections(SpiffeId),
 }
@@ -55,7 +61,8 @@ impl AdmissionError {
                 "not-served"
             }
             Self::NotExported(..) | Self::NotGranted(..) | Self::ForeignCaller(_) => "not-exported",
-            Self::Policy(..) | Self::PlaintextDenied(_) => "access-denied",
+            Self::Policy(..) | Self::PlaintextDenied(_) | Self::NeedsTls(_) | Self::TlsVersion => "access-denied",
+            Self::ListenerClosed(..) => "not-served",
             Self::TooManyConnections(_) => "too-many",
             Self::Anonymous | Self::NotAllowed(..) => "not-allowed",
         }

@@ -1,6 +1,6 @@
 //! Serves HTTP on an inbound connection, with mutual TLS or in plaintext, and decides when the connection drains.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use mesh::runtime::handover;
 use thiserror::Error;
@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{
     InboundState,
     admit::AdmissionError,
+    default_endpoint,
     deliver::InboundHandler,
     settings::{InboundService, ServedPort},
 };
@@ -49,12 +50,24 @@ pub(super) enum InboundConnectionError {
 }
 
 /// Waits until a reload changes this connection's port or `allow` list, so that the client reconnects under the new
-/// configuration.
-pub(super) async fn wait_until_reconfigured(shared: Arc<InboundState>, service: InboundService, port: ServedPort) {
+/// configuration, or a Sidecar no longer leads it to `application`.
+pub(super) async fn wait_until_reconfigured(
+    shared: Arc<InboundState>,
+    service: InboundService,
+    port: ServedPort,
+    application: SocketAddr,
+) {
+    let is_current = || default_endpoint::resolve(&shared, port.application, port.protocol) == Ok(application);
+    tokio::select! {
+        () = default_endpoint::wait_until_outdated(&shared, is_current) => {}
+        () = wait_until_reloaded(&shared, &service, &port) => {}
+    }
+}
+
+async fn wait_until_reloaded(shared: &InboundState, service: &InboundService, port: &ServedPort) {
     let mut renewed = shared.served_changed.subscribe();
-    let is_same = |now: &InboundService| {
-        now.service == service.service && now.allow == service.allow && now.ports.contains(&port)
-    };
+    let is_same =
+        |now: &InboundService| now.service == service.service && now.allow == service.allow && now.ports.contains(port);
     while shared.served.load().iter().any(is_same) {
         if renewed.changed().await.is_err() {
             std::future::pending::<()>().await;

@@ -24,6 +24,7 @@ use super::{
     access::{ConnectionAttributes, apply_response_headers},
     application::ApplicationPool,
     capacity::{CapacityPermit, OverloadError},
+    client_cert::forward_client_cert,
     concurrency::{CallerClass, ConcurrencyPermit, Fallback, GateEntry, QueuedRequest},
     delivery_error::DeliveryError,
     fault,
@@ -57,6 +58,8 @@ pub(crate) struct InboundHandler {
     pub(crate) client_cert: Option<HeaderValue>,
     /// Whether the client is authenticated, and in another trust domain.
     pub(crate) is_remote: bool,
+    /// Whether the client's proxy has parsed the requests. Over a TCP route, an ingress passes a stranger's headers on.
+    pub(super) is_from_proxy: bool,
     /// The client's attributes, for policies and telemetry.
     pub(crate) origin: ConnectionAttributes,
     /// The service that the client called, as `service:port`.
@@ -98,23 +101,24 @@ async fn wait_in_queue<'a>(
 impl InboundHandler {
     pub(super) fn new(
         local: &Arc<InboundWorker>,
-        service: &ServiceName,
+        service: Option<&ServiceName>,
         port: &ServedPort,
         origin: ConnectionAttributes,
         edge: Arc<EdgeMetrics>,
-    ) -> Arc<Self> {
+    ) -> Self {
         let (shared, caller) = (&local.shared, origin.caller.as_ref());
-        Arc::new(Self {
+        Self {
+            is_from_proxy: false,
             local: Arc::clone(local),
             application: local.application_pool(port),
             client_cert: caller.map(|caller| format_client_cert(&shared.identity.id(), caller)),
             is_remote: caller.is_some_and(|caller| caller.trust_domain() != shared.identity.trust_domain()),
-            service: format!("{service}:{}", port.port),
-            fault_target: caller.map(|_| service.clone()),
-            load: shared.telemetry.inbound_load(service),
+            service: service.map_or_else(|| format!("unknown:{}", port.port), |it| format!("{it}:{}", port.port)),
+            fault_target: caller.and(service).cloned(),
+            load: service.map(|it| shared.telemetry.inbound_load(it)).unwrap_or_default(),
             origin,
             edge,
-        })
+        }
     }
 
     async fn authorize_and_deliver(
@@ -128,6 +132,12 @@ impl InboundHandler {
         validate_request(call, self.client_cert.as_ref())?;
         let is_retry = headers::remove_rare_header(&mut call.head.headers, &RETRY);
         let shared = &self.local.shared;
+        let sender = self.origin.caller.as_ref().filter(|_| self.is_from_proxy);
+        forward_client_cert(
+            &mut call.head.headers,
+            sender,
+            &shared.authorizer.transport.load().client_cert_sources,
+        );
         let authorized = shared.authorizer.authorize_request(&self.origin, &mut call.head, None);
         let token = authorized.await.map_err(|it| DeliveryError::Refused(Box::new(it)))?;
         if shared.faults.is_active()

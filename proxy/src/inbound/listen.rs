@@ -30,9 +30,11 @@ use super::{
     connection::{
         InboundConnectionError, detect_and_serve_http, serve_http2, wait_until_reconfigured, wait_until_retired,
     },
+    default_endpoint,
     deliver::InboundHandler,
     plain, pod_port,
     settings::{InboundService, ServedPort},
+    terminate,
     tunnel::{TunnelRequest, is_called_by_name, refuse_tunnel, serve_tunnel},
 };
 use crate::{
@@ -134,6 +136,14 @@ async fn serve_inbound_connection(
     if shared.settings.capture
         && let Some(to) = original_destination(&stream)
     {
+        let known = tokio::time::timeout(shared.settings.handshake_timeout, shared.authorizer.wait_for_policies());
+        known.await.map_err(|_| InboundConnectionError::HandshakeTimeout)?;
+        if terminate::has_tls_listener(shared, to) {
+            return tokio::select! {
+                served = Box::pin(terminate::serve_captured(local, stream, to)) => served,
+                () = slot.evicted() => Err(InboundConnectionError::Evicted),
+            };
+        }
         captured = tokio::select! {
             found = plain::detect_mutual_tls(shared, &stream, to) => found,
             () = slot.evicted() => return Err(InboundConnectionError::Evicted),
@@ -188,6 +198,10 @@ async fn serve_admitted_connection(
     let origin = admitted.origin;
     let revoked = std::pin::pin!(wait_until_untrusted(Arc::clone(shared), changed, admitted.client));
     let served = async {
+        if !admitted.port.protocol.is_http() && terminate::has_tls_listener(shared, origin.to) {
+            let service = declared.as_ref().map(|it| &it.service);
+            return Box::pin(terminate::serve_tunneled(local, stream, origin, service)).await;
+        }
         let Some(declared) = declared else {
             return Box::pin(serve_undeclared_port(shared, stream, &id, &origin, &edge)).await;
         };
@@ -197,8 +211,15 @@ async fn serve_admitted_connection(
                 Box::pin(refuse_tunnel(&mut stream, &InboundConnectionError::Blocked)).await;
                 return Err(InboundConnectionError::Blocked);
             }
-            let replaced = wait_until_reconfigured(Arc::clone(shared), declared, admitted.port.clone());
-            let caller = InboundHandler::new(local, &service, &admitted.port, origin, edge);
+            let application = default_endpoint::resolve(shared, origin.to, admitted.port.protocol)?;
+            let replaced = wait_until_reconfigured(Arc::clone(shared), declared, admitted.port.clone(), application);
+            let endpoint = ServedPort {
+                application,
+                ..admitted.port
+            };
+            let mut caller = InboundHandler::new(local, Some(&service), &endpoint, origin, edge);
+            caller.is_from_proxy = mux::MuxVersion::from_alpn(stream.get_ref().1.alpn_protocol()).is_some();
+            let caller = Arc::new(caller);
             let called = Some(&service).filter(|_| is_called_by_name(shared, &stream));
             let inactive = std::pin::pin!(shared.service_gate.wait_until_inactive(called));
             return tokio::select! {
@@ -319,7 +340,11 @@ async fn handshake_and_admit(
     let is_blocked = || service.is_some_and(|it| shared.service_gate.is_blocked(&it.service));
     let alpn = select_alpn(&hello, port.protocol, is_blocked);
     let fallback = read_spillover_alpn(&hello);
-    let config = shared.identity.server_config(ClientAuth::Required, alpn);
+    let requires_tls13 = || shared.authorizer.transport.load().requires_tls13;
+    let config = match requires_tls13() {
+        true => shared.identity.tls13_server_config(ClientAuth::Required, alpn),
+        false => shared.identity.server_config(ClientAuth::Required, alpn),
+    };
     let began = clock::now();
     let stream = match start.into_stream(config).into_fallible().await {
         Ok(stream) => stream,
@@ -334,6 +359,10 @@ async fn handshake_and_admit(
     let session = stream.get_ref().1;
     let caller = identity::peer_spiffe_id(session)?;
     shared.authorizer.wait_for_policies().await;
+    // The handshake may have begun before the first policies arrived.
+    if session.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3) && requires_tls13() {
+        return Ok((stream, Err(AdmissionError::TlsVersion)));
+    }
     let own = shared.identity.trust_domain();
     let view = shared.views.load();
     let caller = match admit::check_caller(caller.as_ref(), &own, &view, service) {

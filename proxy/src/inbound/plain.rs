@@ -19,6 +19,7 @@ use super::{
     access::ConnectionAttributes,
     admit::AdmissionError,
     connection::{self, InboundConnectionError},
+    default_endpoint,
     deliver::InboundHandler,
     pod_port,
     settings::{InboundService, ServedPort},
@@ -69,7 +70,7 @@ async fn offers_tunnel(stream: &TcpStream) -> bool {
     false
 }
 
-/// Serves a connection whose original destination is `to`.
+/// Serves a connection whose original destination is `to`. The policies must have been loaded.
 pub(super) async fn serve_plaintext_connection(
     local: &Arc<InboundWorker>,
     stream: TcpStream,
@@ -77,8 +78,6 @@ pub(super) async fn serve_plaintext_connection(
     mut slot: ConnectionSlot,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
-    let known = tokio::time::timeout(shared.settings.handshake_timeout, shared.authorizer.wait_for_policies());
-    known.await.map_err(|_| InboundConnectionError::HandshakeTimeout)?;
     let served = find_captured_port(shared, to);
     if served.as_ref().is_some_and(|(service, _)| service.allow.is_some()) {
         return Err(AdmissionError::Anonymous.into());
@@ -154,8 +153,10 @@ async fn serve_plaintext_http(
     let shared = &local.shared;
     let name = &service.service;
     let edge = shared.telemetry.plaintext_client_metrics(Some(name), port.protocol);
-    let caller = InboundHandler::new(local, name, &port, origin, edge);
-    let replaced = connection::wait_until_reconfigured(Arc::clone(shared), service, port);
+    let application = default_endpoint::resolve(shared, port.application, port.protocol)?;
+    let endpoint = ServedPort { application, ..port };
+    let caller = Arc::new(InboundHandler::new(local, Some(name), &endpoint, origin, edge));
+    let replaced = connection::wait_until_reconfigured(Arc::clone(shared), service, port, application);
     let retire = connection::wait_until_retired(shared, replaced);
     let (read, write) = stream.split();
     let (writer, windows) = (Http1Writer::for_socket(write), FlowControlWindows::default());
@@ -178,7 +179,8 @@ async fn relay_plaintext(
     }
     let service = service.as_ref().map(|service| &service.service);
     let edge = shared.telemetry.plaintext_client_metrics(service, Protocol::Tcp);
-    let upstream = shared.connect_application(origin).await;
+    let to = default_endpoint::resolve(shared, origin.to, Protocol::Tcp)?;
+    let upstream = shared.connect_application(origin, to).await;
     // On failure, reset the connection, as the client would see without a proxy.
     let upstream = upstream.inspect_err(|_| reset_on_close(&stream));
     let upstream = upstream.map_err(InboundConnectionError::Application)?;

@@ -79,7 +79,7 @@ pub(super) fn find_pod_port<'a>(
 }
 
 /// Finds a service with this application port. HTTP wins, because opaque bytes could forge the client identity header.
-fn find_declared_port(served: &[InboundService], port: u16) -> Option<(&InboundService, &ServedPort)> {
+pub(super) fn find_declared_port(served: &[InboundService], port: u16) -> Option<(&InboundService, &ServedPort)> {
     let all = served
         .iter()
         .flat_map(|service| service.ports.iter().map(move |port| (service, port)));

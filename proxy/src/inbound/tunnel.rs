@@ -6,7 +6,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use mesh::{
     identity::SpiffeId,
-    model::ServiceName,
+    model::{Protocol, ServiceName},
     route::outcome::{AttemptOutcome, RequestKind},
 };
 use tokio::{
@@ -22,6 +22,7 @@ use super::{
     admit::AdmissionError,
     concurrency::{CallerClass, ConcurrencyGate, ConcurrencyPermit, Fallback, GateEntry},
     connection::InboundConnectionError,
+    default_endpoint,
 };
 use crate::http::{
     http2::ReadAheadSocket,
@@ -195,7 +196,8 @@ async fn connect_application<'a>(
     if is_blocked() {
         return Err(InboundConnectionError::Blocked);
     }
-    let application = shared.connect_application(origin).await;
+    let to = default_endpoint::resolve(shared, origin.to, Protocol::Tcp)?;
+    let application = shared.connect_application(origin, to).await;
     application
         .map(|application| TunnelBackend::Application(application, permit))
         .map_err(InboundConnectionError::Application)

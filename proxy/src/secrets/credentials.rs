@@ -177,7 +177,7 @@ fn parse_sections<T: PemObject>(pem: &[u8], key: &'static str) -> Result<Vec<T>,
 }
 
 /// Returns `None` for a Secret that has neither a certificate nor a key.
-fn parse_key_pair(data: &SecretData) -> Result<Option<Arc<CertifiedKey>>, CredentialError> {
+pub(crate) fn parse_key_pair(data: &SecretData) -> Result<Option<Arc<CertifiedKey>>, CredentialError> {
     let (chain, key) = (
         find_value(data, ["tls.crt", "cert"]),
         find_value(data, ["tls.key", "key"]),
@@ -206,7 +206,7 @@ fn check_keys_match(pair: &CertifiedKey) -> Result<(), CredentialError> {
     Ok(())
 }
 
-fn parse_authorities(data: &SecretData) -> Result<Authorities, CredentialError> {
+pub(crate) fn parse_authorities(data: &SecretData) -> Result<Authorities, CredentialError> {
     // Issuers that have no CA to publish write an empty `ca.crt`.
     let Some(certificates) = find_value(data, ["ca.crt", "cacert"]).filter(|pem| !pem.is_empty()) else {
         return Ok(Authorities::default());

@@ -95,4 +95,9 @@ def check_minimum_tls_version(site: Site) -> None:
     def list_versions() -> list[str]:
         return [it for it in ("-tls1_2", "-tls1_3") if "BEGIN CERTIFICATE" in run_handshake(site, it)]
 
+    eventually("the default versions", list_versions, ["-tls1_2", "-tls1_3"])
+    minimum = build_object(SECURITY, "PeerAuthentication", f"{ROOT}/minimum")
+    minimum["metadata"]["annotations"] = {"isthmus.dev/min-tls-version": "1.3"}
+    site.put(minimum)
     eventually("the sidecar's versions", list_versions, ["-tls1_3"])
+    expect_outcomes("a client in the mesh", (Request(LEDGER), "ledger"))

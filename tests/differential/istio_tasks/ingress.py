@@ -1,9 +1,12 @@
 """Traffic from clients outside the mesh."""
 
+import hashlib
 import json
 import ssl
+from dataclasses import replace
+from urllib.parse import quote
 
-from differential.checks import eventually
+from differential.checks import eventually, expect
 from differential.edge.certificates import Authority
 from differential.istio_tasks.client import CLOSED, Request, expect_outcomes
 from differential.istio_tasks.entrances import open_istio_entrance
@@ -19,16 +22,28 @@ from differential.istio_tasks.objects import (
     build_gateway,
     build_istio_gateway,
     build_object,
+    build_policy,
     build_port,
     build_route,
     build_server,
     build_virtual_service,
     forward_to,
+    match_operation,
+    match_source,
     route_to,
 )
-from differential.istio_tasks.site import CATALOG, LEDGER, LEDGER_PORT, LEDGER_SIDECAR_PORT, SHOP, Site
+from differential.istio_tasks.site import (
+    CATALOG,
+    LEDGER,
+    LEDGER_PORT,
+    LEDGER_SIDECAR_PORT,
+    LEDGER_TCP_PORTS,
+    SHOP,
+    Site,
+)
 from differential.mesh import HOST_ADDRESS, allocate_port
 
+XFCC = "x-forwarded-client-cert"
 BLOG = "blog.shop.example"
 MATCH_ORDERS = {"matches": [{"path": {"type": "PathPrefix", "value": "/orders"}}]}
 
@@ -147,3 +162,52 @@ def check_sidecar_tls_termination(site: Site) -> None:
     )
     expect_mutual_tls(site, port)
     expect_outcomes("a client in the mesh", (Request(LEDGER), "ledger"))
+    known = visit(port, tls=site.build_tls(site.write_secret("outside/client", "client.example")))
+    stranger = site.write_secret("outside/stranger", "client.example", authority=Authority(site.directory / "odd.pem"))
+    expect_outcomes("other clients", (visit(port), CLOSED), (visit(port, tls=site.build_tls(stranger)), CLOSED))
+    expect("a forged identity", replace(known, headers={XFCC: "URI=forged"}).fetch_forwarded_header(XFCC), "")
+    site.put(build_policy("callers", "ALLOW", match_source(principals=["*"]), match_operation(methods=["POST"])))
+    expect_outcomes("no principal", (known, 403), (replace(known, method="POST"), "ledger"))
+    site.put(build_object(SECURITY, "PeerAuthentication", "ledger", selector=LEDGER_SELECTOR, mtls={"mode": "STRICT"}))
+    expect_outcomes("STRICT", (replace(known, method="POST"), CLOSED), (Request(LEDGER), "ledger"))
+
+
+def check_sidecar_listeners(site: Site) -> None:
+    pair = site.write_secret("shop/simple", SHOP, LEDGER.removeprefix("http://"))
+    tls = {"mode": "SIMPLE", "serverCertificate": str(pair.certificate), "privateKey": str(pair.key)}
+    port, selector = LEDGER_TCP_PORTS[0], {"labels": {"app": "ledger"}}
+    listeners = [
+        {"port": build_port(port, "TLS"), "tls": tls},
+        {"port": build_port(LEDGER_SIDECAR_PORT, "TCP"), "defaultEndpoint": f"0.0.0.0:{LEDGER_TCP_PORTS[1]}"},
+    ]
+    site.put(build_object(NETWORKING, "Sidecar", "ledger", workloadSelector=selector, ingress=listeners))
+    outside, inside = visit(port, tls=site.tls), Request(f"{LEDGER}:{port}", tls=site.tls)
+    expect_outcomes("with TLS", (outside, "ledger"), (inside, "ledger"))
+    expect_outcomes("without TLS", (visit(port), CLOSED), (replace(inside, tls=None), CLOSED))
+    expect_outcomes("another endpoint", (visit(LEDGER_SIDECAR_PORT), "ledger"))
+    site.put(build_policy("port", "DENY", match_operation(ports=[str(port)])))
+    expect_outcomes("a denied port", (outside, CLOSED), (inside, CLOSED))
+
+
+def check_forwarded_client_certificate(site: Site) -> None:
+    port, ingress = allocate_port(), f"spiffe://eu/ns/{ROOT}/sa/front-isthmus"
+    serve_mutual_tls(site, port)
+    client = site.write_secret("outside/client", "client.example")
+    known = visit(port, tls=site.build_tls(client))
+    expect_outcomes("a client with a certificate", (known, "ledger"))
+    own = f"By=spiffe://eu/ns/shop/sa/ledger;URI={ingress}"
+    expect("by default", known.fetch_forwarded_header(XFCC), own)
+    trust = build_object(SECURITY, "PeerAuthentication", "ledger", selector=LEDGER_SELECTOR)
+    trust["metadata"]["annotations"] = {"isthmus.dev/client-cert-from": ingress}
+    site.put(trust)
+    der = ssl.PEM_cert_to_DER_cert(client.certificate.read_text())
+    start = [f"Hash={hashlib.sha256(der).hexdigest()}", f'Cert="{quote(ssl.DER_cert_to_PEM_cert(der), safe="")}"']
+    eventually("the client's element", lambda: known.fetch_forwarded_header(XFCC).split(";")[:2], start)
+    expect("its end", known.fetch_forwarded_header(XFCC).partition(";DNS=")[2], f"client.example,{own}")
+    copied = {"client-cert": known.fetch_forwarded_header("client-cert")}
+    relay = allocate_port()
+    gateway = build_istio_gateway(build_server(relay, "TCP", SHOP))
+    site.put(gateway, build_virtual_service(SHOP, gateways=["front"], tcp=[route_to("ledger", 80)]))
+    for forged in Request(LEDGER, copied), replace(visit(relay), headers=copied):
+        expect_outcomes("a copied certificate", (forged, "ledger"))
+        expect("its headers", [forged.fetch_forwarded_header(it)[:3] for it in (XFCC, "client-cert")], ["By=", ""])

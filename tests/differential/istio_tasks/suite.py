@@ -55,6 +55,10 @@ GROUPS: Groups[Site] = {
         "claim-to-header": authentication.check_claim_to_header,
         "claim-routing": authentication.check_claim_routing,
         "plugged-in-ca": authentication.check_plugged_in_ca,
+        "minimum-tls-version": authentication.check_minimum_tls_version,
+        "sidecar-tls-termination": ingress.check_sidecar_tls_termination,
+        "sidecar-listeners": ingress.check_sidecar_listeners,
+        "forwarded-client-certificate": ingress.check_forwarded_client_certificate,
         "authz-http": authorization.check_http,
         "authz-service-target": authorization.check_service_target,
         "authz-tcp": authorization.check_tcp,
@@ -68,11 +72,6 @@ GROUPS: Groups[Site] = {
         "local-rate-limit": rate_limits.check_local,
     },
     "tracing": {"jaeger": tracing.check_otlp, "jaeger-zipkin": tracing.check_zipkin},
-    # These assert Istio's result for features that Isthmus lacks, so they fail.
-    "unsupported": {
-        "minimum-tls-version": authentication.check_minimum_tls_version,
-        "sidecar-tls-termination": ingress.check_sidecar_tls_termination,
-    },
 }
 
 

@@ -45,7 +45,7 @@ impl EffectiveMtlsModes {
             };
         }
         let first = |fits: &dyn Fn(bool, &PeerAuthenticationSpec) -> bool| {
-            let mut objects = objects.iter();
+            let mut objects = objects.iter().filter(|(_, object)| !object.has_only_annotations());
             let found = objects.find(|(parsed, object)| fits(is_root_namespace(parsed.object.id.namespace()), object));
             found.map(|(parsed, object)| (Arc::<str>::from(parsed.object.id.to_string()), *object))
         };

@@ -4,6 +4,7 @@ pub(super) mod destination_rule;
 pub(super) mod gateway;
 pub(super) mod service_entry;
 pub(super) mod sidecar;
+pub(super) mod sidecar_listener;
 pub mod telemetry;
 pub(super) mod virtual_service;
 pub(super) mod workload_entry;

@@ -30,13 +30,15 @@ use super::{
 use crate::model::{ConfigObject, Labels, Namespace, ObjectId};
 
 /// The known annotations under `isthmus.dev/`.
-const ANNOTATIONS: [&str; 9] = [
+const ANNOTATIONS: [&str; 11] = [
+    "client-cert-from",
     "collector",
     "expires-at",
     "faults",
     "guardrail",
     "guardrail-exceptions",
     "hedge",
+    "min-tls-version",
     "personal-data",
     "tls-ca-certificates",
     "tls-server-name",
@@ -131,7 +133,10 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
     }
     if ObjectKind::find(&metadata.kind).is_some() {
         for (key, _) in metadata.annotations.iter() {
-            if let Some(fix) = explain_ignored_annotation(key) {
+            let is_misplaced = metadata.kind != "PeerAuthentication"
+                && matches!(key, "isthmus.dev/client-cert-from" | "isthmus.dev/min-tls-version");
+            let fix = is_misplaced.then(|| "put it on a PeerAuthentication".to_owned());
+            if let Some(fix) = fix.or_else(|| explain_ignored_annotation(key)) {
                 annotations()
                     .get(key)
                     .warn_keep_checking(format!("has no effect; {fix}"));

@@ -272,5 +272,9 @@ fn retain_metadata(kind: &str, written: &Value) -> Value {
     if kind == "AuthorizationPolicy" && has_dry_run_annotation(written) {
         kept["annotations"][DRY_RUN] = "true".into();
     }
+    let key = super::access::peer::MIN_TLS_VERSION;
+    if kind == "PeerAuthentication" && written["annotations"].get(key).is_some_and(|it| it != "1.2") {
+        kept["annotations"][key] = "1.3".into();
+    }
     kept
 }

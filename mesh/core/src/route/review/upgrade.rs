@@ -64,6 +64,7 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
                 is_longer.then_some("an outlierDetection.interval that lengthens ejections")
             }
         })?,
+        Spec::Sidecar(sidecar) if !sidecar.listeners.is_empty() => "ingress listeners",
         Spec::Outside(entry) if !entry.subject_alt_names.is_empty() => "subjectAltNames",
         Spec::Telemetry(spec)
             if spec.collector.is_some() && mentions("\"jaeger\"") && !mentions("isthmus.dev/collector") =>

@@ -7,7 +7,11 @@ use super::{is_root_namespace, read_selector};
 use crate::{
     model::Labels,
     rules::{ObjectMetadata, SpecField},
+    spiffe::SpiffeId,
 };
+
+pub(in crate::rules) const MIN_TLS_VERSION: &str = "isthmus.dev/min-tls-version";
+const CLIENT_CERT_FROM: &str = "isthmus.dev/client-cert-from";
 
 /// The mTLS mode of a PeerAuthentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,10 +43,21 @@ pub struct PeerAuthenticationSpec {
     pub mode: Option<MtlsMode>,
     /// Overrides by application port.
     pub ports: BTreeMap<u16, Option<MtlsMode>>,
+    pub(crate) requires_tls13: bool,
+    /// The ingresses whose `client-cert` header is believed.
+    pub(crate) client_cert_sources: Vec<SpiffeId>,
 }
 
-/// Parses a PeerAuthentication's `spec`.
+impl PeerAuthenticationSpec {
+    /// Whether the object exists only for its annotations. It must then not hide a newer object's mode.
+    pub(crate) fn has_only_annotations(&self) -> bool {
+        self.mode.is_none() && self.ports.is_empty() && (self.requires_tls13 || !self.client_cert_sources.is_empty())
+    }
+}
+
+/// Parses a PeerAuthentication's `spec` and annotations.
 pub(in crate::rules) fn read_peer_authentication(
+    object: &SpecField<'_>,
     spec: &SpecField<'_>,
     metadata: &ObjectMetadata,
 ) -> PeerAuthenticationSpec {
@@ -66,7 +81,20 @@ pub(in crate::rules) fn read_peer_authentication(
         let port = port.or_else(|| field.reject_as_none(format!("{key:?} is not a port from 1 to 65535")))?;
         Some((port, read_mtls_mode(&field.get("mode"))))
     };
+    let annotation = |key: &str| object.get("metadata").get("annotations").get(key);
+    let version = metadata.annotations.get(MIN_TLS_VERSION);
+    if !matches!(version, None | Some("1.2" | "1.3")) {
+        annotation(MIN_TLS_VERSION).reject("is not a supported version; write \"1.2\" or \"1.3\"");
+    }
+    let sources = metadata
+        .annotations
+        .get(CLIENT_CERT_FROM)
+        .into_iter()
+        .flat_map(|list| list.split(','));
+    let sources = sources.filter_map(|id| annotation(CLIENT_CERT_FROM).ok_or_reject(SpiffeId::parse(id.trim())));
     PeerAuthenticationSpec {
+        requires_tls13: version == Some("1.3"),
+        client_cert_sources: sources.collect(),
         mode: read_mtls_mode(&spec.get("mtls").get("mode")),
         ports: ports.entries().into_iter().filter_map(read_port).collect(),
         selector,

@@ -1,18 +1,18 @@
-//! Sidecar: whether workloads may call hosts that are neither services nor ServiceEntries. Its other fields configure
-//! Envoy's listeners and have no effect. Deterministic, no I/O.
+//! Sidecar: whether workloads may call hosts that are neither services nor ServiceEntries, and their inbound
+//! listeners. Deterministic, no I/O.
 
+use super::sidecar_listener::{SidecarListener, read_listeners};
 use crate::{
     model::Labels,
     rules::{ObjectMetadata, SpecField, access::is_root_namespace},
 };
 
 /// The fields without effect, and why.
-const IGNORED_FIELDS: [(&str, &str); 3] = [
+const IGNORED_FIELDS: [(&str, &str); 2] = [
     (
         "egress",
         "proxies discover the services that their applications call automatically",
     ),
-    ("ingress", "proxies serve the ports that their workloads register"),
     (
         "inboundConnectionPool",
         "limit connections with the connectionPool of a DestinationRule",
@@ -26,6 +26,7 @@ pub struct SidecarSpec {
     pub selector: Labels,
     /// `outboundTrafficPolicy.mode: REGISTRY_ONLY`.
     pub is_registry_only: bool,
+    pub(crate) listeners: Vec<SidecarListener>,
 }
 
 /// Parses a Sidecar's `spec`.
@@ -59,6 +60,7 @@ pub(in crate::rules) fn read_sidecar(spec: &SpecField<'_>, metadata: &ObjectMeta
     }
     SidecarSpec {
         selector,
+        listeners: read_listeners(&spec.get("ingress")),
         is_registry_only: policy.is_some() && mode != Some("ALLOW_ANY"),
     }
 }
@@ -105,5 +107,14 @@ mod tests {
         assert_finding(&typo, "refused", "spec.outboundTrafficPolicy.mode", "REGISTRY_ONLY");
         let lost = build_sidecar(&json!({"outboundTrafficPolicy": null}));
         assert_finding(&lost, "refused", "spec.outboundTrafficPolicy", "has no value");
+    }
+
+    #[test]
+    fn a_listener_cannot_lead_to_the_proxy_or_another_host() {
+        for endpoint in ["127.0.0.1:15000", "10.0.0.9:80", "unix:///run/app.sock"] {
+            let object = build_sidecar(&json!({"ingress": [{"port": {"number": 81}, "defaultEndpoint": endpoint}]}));
+            assert_finding(&object, "warned", "spec.ingress[0].defaultEndpoint", "has no effect");
+            assert!(matches!(parse_valid(&object), Spec::Sidecar(it) if it.listeners[0].endpoint_port == 81));
+        }
     }
 }

@@ -91,7 +91,7 @@ const DEFINITIONS: &[KindDefinition] = &[
     define_kind("FailoverPolicy", "failover", &[ISTHMUS], WATCHED | PROTECTS,
         |_, spec, meta| Some(Spec::Failover(failover::read_failover_policy(spec, meta).into()))),
     define_kind("PeerAuthentication", "pa", &[ISTIO_SECURITY], WATCHED | PROTECTS,
-        |_, spec, meta| Some(Spec::PeerMode(peer::read_peer_authentication(spec, meta)))),
+        |object, spec, meta| Some(Spec::PeerMode(peer::read_peer_authentication(object, spec, meta)))),
     define_kind("AuthorizationPolicy", "ap", &[ISTIO_SECURITY], WATCHED | PROTECTS,
         |_, spec, meta| Some(Spec::Policy(policy::read_authorization_policy(spec, meta).into()))),
     define_kind("RequestAuthentication", "ra", &[ISTIO_SECURITY], WATCHED | PROTECTS,

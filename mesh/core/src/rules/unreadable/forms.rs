@@ -223,7 +223,14 @@ pub(super) fn rewrite_sidecar(root: &FieldWithErrors<'_>) -> Option<(Value, Unre
     let has_extras = !spec.unreadable_fields_except(&known).is_empty()
         || !root.unreadable_fields_except(&["metadata", "spec"]).is_empty();
     let is_closed = is_widened || has_extras || root.has_error() || spec.has_error();
-    let form = json!({"workloadSelector": {"labels": labels}, "outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}});
+    let mut form = json!({"workloadSelector": {"labels": labels}, "outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}});
+    // A port with TLS closes, so that it does not fall back to plaintext.
+    let listeners = spec.value["ingress"].as_array().into_iter().flatten();
+    let ports = listeners.filter_map(|it| it.get("tls").and(it["port"]["number"].as_u64()));
+    let closed = Vec::from_iter(ports.map(|port| json!({"port": {"number": port}, "tls": {"mode": "UNREADABLE"}})));
+    if !closed.is_empty() {
+        form["ingress"] = closed.into();
+    }
     Some((form, UnreadableFallback::closed_or_partial(is_closed)))
 }
 
