@@ -138,6 +138,10 @@ impl EdgeFilter {
         }
     }
 
+    pub(super) fn mesh_requires_tls13(&self) -> bool {
+        self.authorizer.requires_tls13()
+    }
+
     pub(super) fn has_policies(&self) -> bool {
         self.authorizer.has_policies()
     }

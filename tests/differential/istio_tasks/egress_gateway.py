@@ -3,6 +3,7 @@
 import socket
 import ssl
 
+from differential.checks import eventually
 from differential.istio_tasks.client import CLOSED, Request, expect_outcomes
 from differential.istio_tasks.egress import PARTNER_ENTRY, PLAIN, write_client_files
 from differential.istio_tasks.network import BANK, PARTNER, WIKI_WILDCARD, WIKIS
@@ -25,7 +26,7 @@ from differential.istio_tasks.objects import (
     route_to,
 )
 from differential.istio_tasks.site import Site
-from differential.mesh import HOST_ADDRESS
+from differential.mesh import HOST_ADDRESS, try_program
 
 GATEWAY_HOST = f"exit.{ROOT}.svc.cluster.local"
 PORTS = [{"name": "http", "port": 80, "protocol": "http"}, {"name": "tls", "port": 443, "protocol": "tcp"}]
@@ -108,6 +109,16 @@ def check_istio_mutual(site: Site) -> None:
     anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
     request = Request(f"https://{PARTNER}", dial=lambda *_: socket.create_connection((HOST_ADDRESS, 80)), tls=anonymous)
     expect_outcomes("a client without a certificate", (request, CLOSED))
+
+    def list_versions() -> list[str]:
+        command = "openssl", "s_client", "-connect", f"{HOST_ADDRESS}:80", "-servername", PARTNER
+        return [it for it in ("-tls1_2", "-tls1_3") if "BEGIN CERTIFICATE" in try_program(*command, it).stdout]
+
+    eventually("the default versions", list_versions, ["-tls1_2", "-tls1_3"])
+    minimum = build_object(SECURITY, "PeerAuthentication", f"{ROOT}/minimum")
+    minimum["metadata"]["annotations"] = {"isthmus.dev/min-tls-version": "1.3"}
+    site.put(minimum)
+    eventually("the mesh's minimum", list_versions, ["-tls1_3"])
 
 
 def check_credential_name(site: Site) -> None:

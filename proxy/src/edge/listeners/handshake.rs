@@ -118,7 +118,8 @@ async fn establish_tls(
             ConnectionRefusal::TlsHandshake
         };
         if listener.uses_mesh_identity {
-            let accepted = Box::pin(accept_mesh_client(&context.state.runtime.identity, &listener, alpn, io)).await;
+            let (identity, filter) = (&context.state.runtime.identity, &context.state.filter);
+            let accepted = Box::pin(accept_mesh_client(identity, &listener, filter, alpn, io)).await;
             let (stream, caller, loss) = accepted.map_err(refuse)?;
             context.metrics.full_handshakes.increment(1);
             (connection.is_tls, connection.caller, connection.listener) = (true, Some(caller), Some(listener));

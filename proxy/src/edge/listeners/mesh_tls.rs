@@ -7,11 +7,10 @@ use mesh::{
     edge::EdgeListener,
     identity::{Alpn, ClientAuth, LocalIdentity, PeerSide, SpiffeId, VerifiedPeer, peer_spiffe_id},
 };
-use rustls::ProtocolVersion;
 use tokio_rustls::TlsAcceptor;
 
 use super::stream::ClientStream;
-use crate::http::http2::ReadAheadSocket;
+use crate::{edge::filter::EdgeFilter, http::http2::ReadAheadSocket};
 
 /// Completes when the client is revoked or loses its trust anchors.
 pub(super) type ClientTrustLoss = BoxFuture<'static, ()>;
@@ -20,17 +19,17 @@ pub(super) type ClientTrustLoss = BoxFuture<'static, ()>;
 pub(super) async fn accept_mesh_client(
     identity: &LocalIdentity,
     listener: &EdgeListener,
+    filter: &EdgeFilter,
     alpn: Alpn,
     io: ReadAheadSocket,
 ) -> io::Result<(ClientStream, SpiffeId, ClientTrustLoss)> {
     let mut changes = identity.changed();
-    let tls = TlsAcceptor::from(identity.server_config(ClientAuth::Required, alpn))
-        .accept(io)
-        .await?;
+    let config = match listener.requires_tls13 || filter.mesh_requires_tls13() {
+        true => identity.tls13_server_config(ClientAuth::Required, alpn),
+        false => identity.server_config(ClientAuth::Required, alpn),
+    };
+    let tls = TlsAcceptor::from(config).accept(io).await?;
     let session = tls.get_ref().1;
-    if listener.requires_tls13 && session.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
-        return Err(io::Error::other("the server requires TLS 1.3"));
-    }
     let caller = peer_spiffe_id(session).map_err(io::Error::other)?;
     let caller = caller.filter(|id| id.trust_domain() == identity.trust_domain() && id.workload().is_some());
     let caller = caller.ok_or_else(|| io::Error::other("the client is not a workload of this region"))?;

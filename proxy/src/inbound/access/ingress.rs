@@ -2,7 +2,10 @@
 //! mutual TLS.
 
 use http::request;
-use mesh::{model::View, rules::access::AccessPolicies};
+use mesh::{
+    model::View,
+    rules::access::{AccessPolicies, InboundTransport},
+};
 
 use super::{ConnectionAttributes, InboundAuthorizer};
 
@@ -10,7 +13,16 @@ impl InboundAuthorizer {
     /// Applies the policies that select the ingress or target `gateway`.
     pub(crate) fn apply_ingress_view(&self, view: &View, gateway: Option<&str>) {
         let workload = self.workload.borrow().clone();
+        // The rest is for sidecars: STRICT would refuse the ingress's public clients.
+        let mut transport = InboundTransport::default();
+        transport.requires_tls13 |= InboundTransport::compile(view, &workload).requires_tls13;
+        self.transport.store(transport.into());
         self.set_policies(view, AccessPolicies::compile_for_ingress(view, &workload, gateway));
+    }
+
+    /// Whether the mesh's mutual TLS must be TLS 1.3.
+    pub(crate) fn requires_tls13(&self) -> bool {
+        self.transport.load().requires_tls13
     }
 
     /// The largest body that all providers of a request accept, or `None` if none of them asks for it.
