@@ -72,7 +72,9 @@ impl<'a> GatewayReviewer<'a> {
         for (at, listener) in listeners.enumerate() {
             let fix = match listener.protocol {
                 None => "use the protocol HTTP, HTTPS, TLS or TCP",
-                Some(it) if it.terminates_tls() && listener.certificates.is_empty() => "add tls.certificateRefs",
+                Some(_) if listener.needs_certificate() && listener.certificates.is_empty() => {
+                    "add tls.certificateRefs"
+                }
                 Some(_) => continue,
             };
             let text = format!("listener {} is not served; {fix}", listener.name);
@@ -112,7 +114,8 @@ impl<'a> GatewayReviewer<'a> {
         for (at, report) in own.flat_map(|(_, reports)| reports.iter().enumerate()) {
             // The parser has warned about unsupported route kinds.
             let unresolved = report.unresolved.as_ref().filter(|it| it.reason != "InvalidRouteKinds");
-            let problem = report.conflict.as_ref().or(unresolved);
+            let rejected = report.rejected.as_ref().filter(|it| it.reason == "Invalid");
+            let problem = report.conflict.as_ref().or(rejected).or(unresolved);
             let path = format!("spec.listeners[{at}]");
             findings.extend(problem.map(|it| FieldFinding::warning(&path, it.message.clone())));
         }

@@ -155,22 +155,12 @@ impl Frontend {
         conflict: Option<Problem>,
     ) -> ListenerReport {
         let (kinds, invalid_kind) = select_route_kinds(listener);
-        let needs_certificate = listener.protocol.is_some_and(ListenerProtocol::terminates_tls);
+        let needs_certificate = listener.needs_certificate();
         let references = listener.certificates.iter().filter(|_| needs_certificate);
         let secrets = references.map(|it| resolve_secret(gateway.view, owner, it, "InvalidCertificateRef"));
         let (secrets, invalid_secret) = split_problems(secrets);
         let (validation, invalid_ca) = gateway.resolve_validation(listener);
-        let rejected = match (&validation, &invalid_ca) {
-            _ if listener.protocol.is_none() => {
-                Some(Problem::new("UnsupportedProtocol", "use HTTP, HTTPS, TLS or TCP"))
-            }
-            _ if listener.terminate_mode == TerminateMode::Unsupported => Some(Problem::new(
-                "UnsupportedValue",
-                "set tls-terminate-mode to MUTUAL or OPTIONAL_MUTUAL",
-            )),
-            (None, Some(problem)) => Some(Problem::new("NoValidCACertificate", &*problem.message)),
-            _ => None,
-        };
+        let rejected = find_rejection(listener, validation.as_ref(), invalid_ca.as_ref());
         let validation = gateway.apply_terminate_mode(owner, listener, validation);
         let authorities = validation.iter().flat_map(|it| &it.authorities);
         let ca_secrets = Vec::from_iter(authorities.filter_map(|it| match it {
@@ -195,7 +185,7 @@ impl Frontend {
                 certificates: secrets.into_iter().map(CertificateRef::Secret).collect(),
                 client_validation: validation.map(Arc::new),
                 requires_tls13: false,
-                uses_mesh_identity: false,
+                uses_mesh_identity: is_open && listener.terminate_mode == TerminateMode::IstioMutual,
                 redirects_to_https: false,
                 translates_grpc_web: false,
                 table,
@@ -223,6 +213,13 @@ impl GatewayContext<'_> {
         listener: &ListenerSpec,
         frontend: Option<ClientValidation>,
     ) -> Option<ClientValidation> {
+        if listener.terminate_mode == TerminateMode::IstioMutual {
+            return Some(ClientValidation {
+                mode: ClientCertificateMode::Required,
+                authorities: Vec::new(),
+                subject_alt_names: Vec::new(),
+            });
+        }
         let TerminateMode::Mutual(mode) = listener.terminate_mode else {
             return frontend;
         };
@@ -267,6 +264,28 @@ impl GatewayContext<'_> {
         });
         (validation, problem)
     }
+}
+
+fn find_rejection(
+    listener: &ListenerSpec,
+    frontend: Option<&ClientValidation>,
+    invalid_ca: Option<&Problem>,
+) -> Option<Problem> {
+    let (reason, message) = match (listener.terminate_mode, frontend, invalid_ca) {
+        _ if listener.protocol.is_none() => ("UnsupportedProtocol", "use HTTP, HTTPS, TLS or TCP"),
+        (TerminateMode::Unsupported, ..) => (
+            "UnsupportedValue",
+            "set tls-terminate-mode to MUTUAL, OPTIONAL_MUTUAL or ISTIO_MUTUAL",
+        ),
+        // Otherwise a ListenerSet could replace the CAs that its Gateway demands.
+        (TerminateMode::IstioMutual, Some(_), _) => (
+            "Invalid",
+            "ISTIO_MUTUAL conflicts with tls.frontend; exempt its port in tls.frontend.perPort",
+        ),
+        (_, None, Some(problem)) => ("NoValidCACertificate", &*problem.message),
+        _ => return None,
+    };
+    Some(Problem::new(reason, message))
 }
 
 fn select_route_kinds(listener: &ListenerSpec) -> (Vec<&'static str>, Option<Problem>) {

@@ -179,7 +179,7 @@ fn terminate_mode_asks_for_client_certificates_or_closes_the_listener() {
     for (mode, expected) in [
         (json!("MUTUAL"), Some(Required)),
         (json!("OPTIONAL_MUTUAL"), Some(Optional)),
-        (json!("ISTIO_MUTUAL"), None),
+        (json!("ISTIO_MUTUAL"), Some(Required)),
         (json!(7), None),
     ] {
         let mut admin = https_listener("admin", "admin.a.com");
@@ -188,7 +188,13 @@ fn terminate_mode_asks_for_client_certificates_or_closes_the_listener() {
         let port = region.compiled.port(443).unwrap();
         let listener = port.listener_for(Some("admin.a.com")).unwrap();
         assert_eq!(listener.client_validation.as_ref().map(|it| it.mode), expected);
-        assert_eq!(listener.certificates.is_empty(), expected.is_none(), "{mode}");
+        let is_mesh = mode == "ISTIO_MUTUAL";
+        assert_eq!(listener.uses_mesh_identity, is_mesh);
+        assert_eq!(
+            listener.certificates.is_empty(),
+            is_mesh || expected.is_none(),
+            "{mode}"
+        );
         assert_eq!(region.get(443, Some("www.a.com"), "admin.a.com/"), "421");
         let gateway = region.view.local_objects_of("Gateway").next().unwrap();
         assert!(crate::route::warn_about_new_effects(&region.view, gateway).is_some());

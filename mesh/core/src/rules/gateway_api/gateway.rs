@@ -108,10 +108,14 @@ fn read_listener(field: &SpecField<'_>, owner: &ObjectMetadata) -> Option<Listen
     let protocol = read_protocol(&field.get("protocol").required(), &tls);
     let references = tls.get("certificateRefs");
     let certificates = references.read_items(|item| read_reference(item, &owner.namespace, "Secret"));
-    if certificates.is_empty() && protocol.is_some_and(ListenerProtocol::terminates_tls) {
+    let terminate_mode = read_terminate_mode(&tls.get("options"), protocol);
+    if terminate_mode == TerminateMode::IstioMutual {
+        if !certificates.is_empty() {
+            references.warn_keep_checking("has no effect with ISTIO_MUTUAL, which uses the mesh's certificates");
+        }
+    } else if certificates.is_empty() && protocol.is_some_and(ListenerProtocol::terminates_tls) {
         references.warn_keep_checking("names no Secret, so the listener is not served");
     }
-    let terminate_mode = read_terminate_mode(&tls.get("options"), protocol);
     if protocol == Some(ListenerProtocol::Tcp) {
         hostname.reject_if_present("does not apply to TCP, which has no host names; remove it");
     }
@@ -142,10 +146,12 @@ fn read_terminate_mode(options: &SpecField<'_>, protocol: Option<ListenerProtoco
     options.warn_other_keys(&[TERMINATE_MODE_OPTION], &no_effect);
     match mode.as_str() {
         Some("SIMPLE") => TerminateMode::Simple,
+        Some("ISTIO_MUTUAL") => TerminateMode::IstioMutual,
         Some("MUTUAL") => TerminateMode::Mutual(ClientCertificateMode::Required),
         Some("OPTIONAL_MUTUAL") => TerminateMode::Mutual(ClientCertificateMode::Optional),
         _ => {
-            let text = "is not supported, so the listener refuses all clients; use MUTUAL or OPTIONAL_MUTUAL";
+            let text =
+                "is not supported, so the listener refuses all clients; use MUTUAL, OPTIONAL_MUTUAL or ISTIO_MUTUAL";
             options.get(TERMINATE_MODE_OPTION).warn(text);
             TerminateMode::Unsupported
         }

@@ -208,11 +208,18 @@ pub struct ListenerSpec {
     pub(crate) terminate_mode: TerminateMode,
 }
 
+impl ListenerSpec {
+    pub(crate) fn needs_certificate(&self) -> bool {
+        self.terminate_mode != TerminateMode::IstioMutual && self.protocol.is_some_and(ListenerProtocol::terminates_tls)
+    }
+}
+
 /// Istio's listener option `gateway.istio.io/tls-terminate-mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TerminateMode {
     Simple,
     Mutual(ClientCertificateMode),
+    IstioMutual,
     Unsupported,
 }
 
