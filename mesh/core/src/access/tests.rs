@@ -7,6 +7,7 @@ mod foreign;
 mod ingress;
 mod istio;
 mod model;
+mod services;
 mod validation;
 
 use http::{HeaderMap, HeaderName, HeaderValue};

@@ -75,6 +75,10 @@ fn is_service(reference: &SpecField<'_>) -> bool {
     reference.peek().is_some_and(|it| it["kind"] == "Service")
 }
 
+pub(in crate::rules) fn is_service_name(text: &str) -> bool {
+    !text.is_empty() && !text.contains(['.', '/', '*'])
+}
+
 fn read_service(reference: &SpecField<'_>) -> Option<PolicyTarget> {
     reference.skip_keys(&["kind"]);
     let group = reference.get("group");
@@ -86,7 +90,7 @@ fn read_service(reference: &SpecField<'_>) -> Option<PolicyTarget> {
     section.reject_if_present("is not supported; a policy applies to all ports, so match ports in its rules");
     let name = reference.get("name").required();
     match name.text()? {
-        text if text.is_empty() || text.contains(['.', '/', '*']) => {
+        text if !is_service_name(text) => {
             name.reject_as_none("is not the name of a Service; write it without a namespace")
         }
         text => Some(PolicyTarget::Service(text.into())),

@@ -21,7 +21,8 @@ const NO_ROOTS: &str = "/dev/null/unreadable-tls-settings";
 
 /// Fail-closed PeerAuthentication: an unreadable mode becomes STRICT.
 pub(super) fn rewrite_peer_authentication(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
-    let outline = PartlyParsedPolicy::analyze(root, &["mtls", "portLevelMtls"]).filter(|it| it.gateways.is_empty())?;
+    let outline =
+        PartlyParsedPolicy::analyze(root, &["mtls", "portLevelMtls"]).filter(|it| it.references.is_empty())?;
     let (mtls, ports) = (outline.spec.get("mtls"), outline.spec.get("portLevelMtls"));
     let may_be_strict = |field: &FieldWithErrors<'_>| {
         field.any_leaf(&|leaf| !matches!(leaf.as_str(), Some("PERMISSIVE" | "DISABLE" | "UNSET")))

@@ -6,8 +6,11 @@ use serde_json::{Map, Value, json};
 
 use crate::rules::{
     FieldFinding,
-    access::{PolicyTarget, target::TARGET_GROUP},
-    join_field_path,
+    access::{
+        PolicyTarget,
+        target::{TARGET_GROUP, is_service_name},
+    },
+    guardrail, join_field_path,
     notes::UNKNOWN_FIELD,
 };
 
@@ -160,8 +163,8 @@ pub(super) struct PartlyParsedPolicy<'a> {
     pub(super) spec: FieldWithErrors<'a>,
     /// The readable labels of the selector.
     labels: Map<String, Value>,
-    /// The references to Gateways, if the policy targets nothing else.
-    pub(super) gateways: Vec<Value>,
+    /// The references to Gateways and Services, if the policy targets nothing else.
+    pub(super) references: Vec<Value>,
     /// Whether part of the selector is unreadable, so that the remaining labels may select more workloads than the
     /// author meant.
     pub(super) is_widened: bool,
@@ -183,17 +186,23 @@ impl<'a> PartlyParsedPolicy<'a> {
         let is_gateway =
             |target: &FieldWithErrors<'_>| matches!(target.value["kind"].as_str(), Some("Gateway" | "GatewayClass"));
         let selector = spec.get("selector");
-        let is_for_gateways = !targets.is_empty() && targets.iter().all(is_gateway) && selector.is_blank();
+        // Without its Service, an ALLOW would join the workload's own policies, any of which may admit a request.
+        let is_service = |target: &FieldWithErrors<'_>| names_own_service(root.value, target.value);
+        let keeps_targets =
+            !targets.is_empty() && targets.iter().all(|it| is_gateway(it) || is_service(it)) && selector.is_blank();
         let named = targets
             .iter()
-            .filter(|target| is_for_gateways && PolicyTarget::from_reference(target.value).is_some());
-        let reference = |it: &FieldWithErrors<'_>| json!({"group": TARGET_GROUP, "kind": it.value["kind"], "name": it.value["name"]});
-        let gateways: Vec<_> = named.map(reference).collect();
-        if is_for_gateways && gateways.is_empty() {
+            .filter(|it| keeps_targets && (is_service(it) || PolicyTarget::from_reference(it.value).is_some()));
+        let reference = |it: &FieldWithErrors<'_>| {
+            let group = if is_service(it) { "" } else { TARGET_GROUP };
+            json!({"group": group, "kind": it.value["kind"], "name": it.value["name"]})
+        };
+        let references: Vec<_> = named.map(reference).collect();
+        if keeps_targets && references.is_empty() {
             return None;
         }
         let are_targets_readable =
-            is_for_gateways && spec.get("targetRef").is_readable() && spec.get("targetRefs").is_readable();
+            keeps_targets && spec.get("targetRef").is_readable() && spec.get("targetRefs").is_readable();
         let mut extras = root.unreadable_fields_except(&["apiVersion", "kind", "metadata", "spec"]);
         extras.extend(spec.unreadable_fields_except(&[known, &["selector", "targetRef", "targetRefs"]].concat()));
         // Ignore misplaced metadata and selector keys. The policy then applies to its whole namespace, as in release
@@ -203,7 +212,7 @@ impl<'a> PartlyParsedPolicy<'a> {
         extras.retain(|(key, field)| !field.value.is_null() && !is_harmless(key));
         Some(Self {
             labels: collect_readable_labels(&selector.get("matchLabels")),
-            gateways,
+            references,
             is_widened: has_targets && !are_targets_readable || !selector.is_readable() && !selector.is_blank(),
             is_spec_unreadable: root.has_error() || spec.has_error() && !spec.value.is_null(),
             extras: extras.into_iter().map(|(_, field)| field).collect(),
@@ -216,11 +225,22 @@ impl<'a> PartlyParsedPolicy<'a> {
         if !self.labels.is_empty() {
             spec["selector"]["matchLabels"] = self.labels.clone().into();
         }
-        if !self.gateways.is_empty() {
-            spec["targetRefs"] = self.gateways.clone().into();
+        if !self.references.is_empty() {
+            spec["targetRefs"] = self.references.clone().into();
         }
         spec
     }
+}
+
+/// Whether `target` is a Service in the namespace of a `policy` that may target one.
+fn names_own_service(policy: &Value, target: &Value) -> bool {
+    matches!(
+        policy["kind"].as_str(),
+        Some("AuthorizationPolicy" | "RequestAuthentication" | "RequestLimit")
+    ) && !guardrail::is_marked(&policy["metadata"])
+        && target["kind"] == "Service"
+        && (target["namespace"].is_null() || target["namespace"] == policy["metadata"]["namespace"])
+        && target["name"].as_str().is_some_and(is_service_name)
 }
 
 /// The labels that were not rejected. Fewer labels select more workloads.

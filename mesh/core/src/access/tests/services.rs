@@ -1,0 +1,25 @@
+//! Tests of policies that target a Service.
+
+use super::*;
+
+fn build_service_policy(rule: &Value) -> Value {
+    let spec = json!({"targetRefs": [{"kind": "Service", "name": "pay"}], "rules": [rule]});
+    build_policy("shop", "for-pay", spec)
+}
+
+fn compile_for(service: &str, objects: &[Value]) -> AccessPolicies {
+    let workload = build_workload();
+    let served = [crate::model::ServiceName::new(service, workload.namespace.clone()).unwrap()];
+    AccessPolicies::compile_for_services(&build_view(objects), &workload, Some(served.as_slice())).unwrap_or_default()
+}
+
+#[test]
+fn unreadable_policy_closes_only_its_service_despite_other_policies() {
+    let objects = [
+        build_service_policy(&json!({"form": [{"source": {"namespaces": ["shop"]}}]})),
+        build_policy("shop", "all", json!({"rules": [{}]})),
+    ];
+    let call = AccessRequest::default();
+    assert!(!compile_for("pay", &objects).is_allowed_without_notes(&call));
+    assert!(compile_for("cart", &objects[..1]).is_allowed_without_notes(&call));
+}
