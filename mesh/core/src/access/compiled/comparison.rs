@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use super::{AccessPolicies, NamedPolicy};
+use super::{AccessPolicies, NamedPolicy, group_by_target};
 use crate::rules::access::{AccessRequest, PolicyAction, UnspecifiedMode};
 
 impl AccessPolicies {
@@ -18,24 +18,22 @@ impl AccessPolicies {
                 && !same.any(|it| self.is_covered(named, earlier, slice::from_ref(&it.0), call))
         });
         let worst = call.map(|it| it.with_unspecified(UnspecifiedMode::Against));
-        let allows_all = self.allow.is_empty()
-            || self
-                .allow
-                .iter()
-                .flat_map(|it| &it.policy.rules)
-                .any(|it| it.is_unconditional())
-            || worst.is_some_and(|it| self.first_match(&self.allow, &it).is_some());
-        let allows_same = !earlier.allow.is_empty()
-            && earlier
-                .allow
-                .iter()
-                .all(|it| earlier.is_covered(it, self, &self.allow, call));
+        let admits_all = |group: &[NamedPolicy]| {
+            let mut rules = group.iter().flat_map(|it| &it.policy.rules);
+            rules.any(|it| it.is_unconditional()) || worst.is_some_and(|it| self.first_match(group, &it).is_some())
+        };
+        // A request that was allowed has passed every earlier group, so it is enough to cover one.
+        let admits_same = |group: &[NamedPolicy]| {
+            group_by_target(&earlier.allow).any(|old| old.iter().all(|it| earlier.is_covered(it, self, group, call)))
+        };
+        let allows_same = group_by_target(&self.allow).all(|group| admits_all(group) || admits_same(group));
+        let allows_all = group_by_target(&self.allow).all(admits_all);
         let accepts_same_tokens = self.issuers.is_empty() == earlier.issuers.is_empty()
             && earlier.issuers.iter().all(|it| self.issuers.contains(it));
         let is_open = allows_all && self.issuers.is_empty() && self.deny.is_empty();
         // Equal rules match other callers once `cluster.local` has another meaning.
         let has_same_callers = call.is_some() || earlier.is_empty() || self.mesh.peers == earlier.mesh.peers;
-        let keeps_access = has_same_callers && accepts_same_tokens && (allows_all || allows_same);
+        let keeps_access = has_same_callers && accepts_same_tokens && allows_same;
         let allows_less = !is_open && !keeps_access;
         denies_more || asks_more || allows_less
     }

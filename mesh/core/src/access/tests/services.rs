@@ -23,3 +23,15 @@ fn unreadable_policy_closes_only_its_service_despite_other_policies() {
     assert!(!compile_for("pay", &objects).is_allowed_without_notes(&call));
     assert!(compile_for("cart", &objects[..1]).is_allowed_without_notes(&call));
 }
+
+#[test]
+fn first_policy_of_a_service_may_deny_what_the_workload_allows() {
+    let objects = [
+        build_policy("shop", "all", json!({"rules": [{}]})),
+        build_service_policy(&json!({"to": [{"operation": {"methods": ["GET"]}}]})),
+    ];
+    let (before, after) = (compile_for("pay", &objects[..1]), compile_for("pay", &objects));
+    assert!(after.may_deny_more(&before, None));
+    assert!(!before.may_deny_more(&after, None));
+    assert!(!after.may_deny_more(&after, None));
+}
