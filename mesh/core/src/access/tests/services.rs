@@ -35,3 +35,9 @@ fn first_policy_of_a_service_may_deny_what_the_workload_allows() {
     assert!(!before.may_deny_more(&after, None));
     assert!(!after.may_deny_more(&after, None));
 }
+
+#[test]
+fn service_target_is_named_for_upgrades() {
+    let view = build_view(&[build_service_policy(&json!({}))]);
+    assert!(crate::route::warn_about_new_effects(&view, view.objects().next().unwrap()).is_some());
+}

@@ -92,6 +92,14 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
             let read_before = files.filter(|file| file.lines().any(|line| line.starts_with("descriptors:")));
             (domains.len() > read_before.count()).then_some("rate limits in JSON or flow YAML")?
         }
+        rule if !rule.target_services().is_empty() => {
+            let text = format!(
+                "{} targets a Service, which proxies below feature level 13 cannot read, so they may deny requests \
+                 in its whole namespace; upgrade them first",
+                parsed.object.id
+            );
+            return Some(FieldFinding::warning("spec", text));
+        }
         _ => return None,
     };
     let text = format!(
