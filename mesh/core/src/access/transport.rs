@@ -97,4 +97,13 @@ mod tests {
             assert_eq!(found, Some(is_open), "{spec}");
         }
     }
+
+    #[test]
+    fn an_unreadable_list_of_ingresses_trusts_nobody() {
+        let mut object = build_test_object("security.istio.io/v1", "PeerAuthentication", &json!({}));
+        object["metadata"]["annotations"] = json!({"isthmus.dev/client-cert-from": "eu/ns/edge/sa/front"});
+        let sources = compile(&[object]).client_cert_sources;
+        assert_eq!(sources.len(), 1);
+        assert_eq!(sources[0].trust_domain().as_str(), "unreadable.invalid");
+    }
 }

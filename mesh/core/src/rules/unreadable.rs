@@ -276,5 +276,10 @@ fn retain_metadata(kind: &str, written: &Value) -> Value {
     if kind == "PeerAuthentication" && written["annotations"].get(key).is_some_and(|it| it != "1.2") {
         kept["annotations"][key] = "1.3".into();
     }
+    // Trusts no ingress. Without the annotation, every caller's `client-cert` would reach the application.
+    let key = super::access::peer::CLIENT_CERT_FROM;
+    if kind == "PeerAuthentication" && written["annotations"].get(key).is_some() {
+        kept["annotations"][key] = "spiffe://unreadable.invalid/ns/none/sa/none".into();
+    }
     kept
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub(in crate::rules) const MIN_TLS_VERSION: &str = "isthmus.dev/min-tls-version";
-const CLIENT_CERT_FROM: &str = "isthmus.dev/client-cert-from";
+pub(in crate::rules) const CLIENT_CERT_FROM: &str = "isthmus.dev/client-cert-from";
 
 /// The mTLS mode of a PeerAuthentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
