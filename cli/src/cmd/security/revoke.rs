@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use mesh::{identity::RevocationKind, model::Timestamp, runtime::clock};
+use mesh::{
+    identity::{RevocationId, RevocationKind},
+    model::Timestamp,
+    runtime::clock,
+};
 use proto::admin::v1::{
     ReadOptions, RevocationGap, RevocationList, RevocationReply, RevokeRequest, UndoRevocationRequest,
 };
@@ -68,7 +72,7 @@ pub(crate) async fn run(context: &CommandContext, command: RevokeCommand) -> Cli
     context.print_output(&RevokeOutcome { reply, gaps }, |outcome| {
         let text = render_reply(&outcome.reply, "is revoked") + &render_gaps(&outcome.gaps);
         if is_confirmed {
-            text + "\nconfirmed by this region's connected proxies and all peers"
+            text + describe_confirmation(&outcome.reply.notes)
         } else {
             text
         }
@@ -77,6 +81,13 @@ pub(crate) async fn run(context: &CommandContext, command: RevokeCommand) -> Cli
         return Ok(());
     }
     Err(CliError::failed("the revocation is stored, but not in effect everywhere").with_hint("isthmus revoke list"))
+}
+
+fn describe_confirmation(notes: &[String]) -> &'static str {
+    match notes.iter().any(|note| note == RevocationId::LONG_ACCOUNT_NOTE) {
+        true => "\ndelivered to this region's connected proxies and all peers; those older than 0.5.0 ignore it",
+        false => "\nconfirmed by this region's connected proxies and all peers",
+    }
 }
 
 /// Returns the gaps that remain when none is pending, or after `timeout`.
@@ -129,4 +140,15 @@ fn render_list(list: &RevocationList) -> String {
         ]);
     }
     table.render_or("no revocations").trim_end().to_owned() + &render_gaps(&list.gaps)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revocation_of_a_long_account_is_not_called_confirmed() {
+        assert!(describe_confirmation(&[]).contains("confirmed"));
+        assert!(!describe_confirmation(&[RevocationId::LONG_ACCOUNT_NOTE.to_owned()]).contains("confirmed"));
+    }
 }

@@ -49,6 +49,11 @@ impl fmt::Display for RevocationKind {
 pub struct RevocationId(Arc<str>);
 
 impl RevocationId {
+    /// The registry's note on a revocation that older proxies acknowledge without enforcing it. The CLI looks for it.
+    #[doc(hidden)]
+    pub const LONG_ACCOUNT_NOTE: &str = "the account's name has a dot or over 63 characters, so proxies older than \
+        0.5.0 accept its certificates until they expire; upgrade them, or deny it in an AuthorizationPolicy";
+
     /// Fails if `name` is not valid for `kind`, or is an account that is needed to undo a revocation.
     pub fn new(domain: &TrustDomain, kind: RevocationKind, name: &str) -> Result<Self, IdError> {
         let invalid = |problem| IdError::new(kind.as_str(), name, problem);

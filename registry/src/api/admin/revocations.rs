@@ -79,9 +79,7 @@ impl AdminHandler {
         reply.notes.extend(self.describe_remaining_access(&before, &id));
         let is_shortened = id.kind() == RevocationKind::Account && id.name() != request.name;
         if is_shortened || find_lease(&before, &id).is_some_and(|lease| !lease.service_account.is_label()) {
-            let note = "the account's name has a dot or over 63 characters, so proxies older than 0.5.0 accept its \
-                        certificates until they expire; upgrade them, or deny it in an AuthorizationPolicy";
-            reply.notes.push(note.to_owned());
+            reply.notes.push(RevocationId::LONG_ACCOUNT_NOTE.to_owned());
         }
         Ok(reply)
     }
