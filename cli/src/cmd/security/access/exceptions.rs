@@ -86,7 +86,18 @@ impl ServicePolicies<'_> {
             }
             _ => true,
         };
-        let objects = self.selecting.iter().filter(counts).map(|parsed| parsed.object.clone());
+        let objects = self.selecting.iter().filter(counts).map(|parsed| {
+            let mut object = parsed.object.clone();
+            // The policy is known to apply, and this view has no Services to resolve its targets with.
+            if !parsed.rule.target_services().is_empty()
+                && let Ok(mut body) = serde_json::from_str::<serde_json::Value>(&object.body)
+                && let Some(spec) = body["spec"].as_object_mut()
+            {
+                spec.retain(|key, _| !key.starts_with("targetRef"));
+                object.body = body.to_string().into();
+            }
+            object
+        });
         let view = access::build_catalog_view(self.view.region()?.as_str(), objects).ok()?;
         Some(Authorizer::compile(&view, workload))
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh::{
-    model::{Namespace, View},
+    model::{Namespace, ServiceName, View},
     rules::{
         ParsedObject,
         access::{PolicyWorkload, is_root_namespace},
@@ -44,7 +44,11 @@ impl<'a> SelectorIndex<'a> {
     }
 
     /// The access policies that select any of the workloads, oldest first.
-    pub(super) fn find_selecting_objects<'b>(&'b self, workloads: &'b [PolicyWorkload]) -> Vec<&'b Arc<ParsedObject>> {
+    pub(super) fn find_selecting_objects<'b>(
+        &'b self,
+        workloads: &'b [PolicyWorkload],
+        served: &[ServiceName],
+    ) -> Vec<&'b Arc<ParsedObject>> {
         let mut found = BTreeMap::new();
         for workload in workloads {
             for label in workload.labels.iter().map(Some).chain([None]) {
@@ -52,7 +56,7 @@ impl<'a> SelectorIndex<'a> {
                 for parsed in filed.into_iter().flatten().flatten() {
                     let selector = parsed.rule.inbound_selector();
                     if selector.is_some_and(|selector| workload.labels.has_all(selector))
-                        && !workload.is_outside_targets(self.1, parsed, None)
+                        && !workload.is_outside_targets(self.1, parsed, Some(served))
                     {
                         found.insert(parsed.creation_order(), *parsed);
                     }
@@ -87,7 +91,7 @@ mod tests {
                 labels: [("a-team", team), ("app", "s7")].into_iter().collect(),
                 mesh: Vec::new(),
             }];
-            let found = index.find_selecting_objects(&workloads);
+            let found = index.find_selecting_objects(&workloads, &[]);
             assert_eq!(found.len(), expected);
             assert_eq!(found, find_workload_objects(&view, &workloads[0]).collect::<Vec<_>>());
         }

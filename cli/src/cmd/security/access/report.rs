@@ -8,7 +8,7 @@ use std::{
 
 use mesh::{
     identity::{SpiffeId, TrustDomain},
-    model::{Labels, Namespace, ObjectId, Protocol, Timestamp, View},
+    model::{Labels, Namespace, ObjectId, Protocol, ServiceName, Timestamp, View},
     rules::{
         ParsedObject, Spec,
         access::{
@@ -135,7 +135,8 @@ pub(super) fn build_access_report(
             return Some(entry);
         }
         let workloads = build_policy_workloads(service.namespace.parse().ok()?, &domain, &own);
-        let mut about = index.find_selecting_objects(&workloads);
+        let served = ServiceName::new(&service.name, service.namespace.parse().ok()?).ok();
+        let mut about = index.find_selecting_objects(&workloads, served.as_slice());
         used.extend(about.iter().map(|parsed| parsed.object.id.clone()));
         about.retain(|parsed| !workloads.iter().all(|it| view.is_waived(parsed, &it.namespace)));
         // The code below scans a whole catalog view, so build a small one with only this service's policies.

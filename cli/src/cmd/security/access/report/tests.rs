@@ -180,3 +180,15 @@ fn each_rule_has_a_row_and_unmatched_selectors_are_reported() {
     let page = render_html(&build_blocks(&report));
     assert!(page.contains("shop/readers") && !page.contains("<script"), "{page}");
 }
+
+#[test]
+fn policy_for_a_service_is_in_effect_and_no_exception() {
+    let rule = json!({"from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web"]}}]});
+    let spec = json!({"targetRefs": [{"kind": "Service", "name": "pay"}], "rules": [rule]});
+    let view = super::super::build_catalog_view("eu", std::iter::once(build_test_policy(0, "web", &spec))).unwrap();
+    let services = [(build_pay_service(), vec![build_test_endpoint("eu", "pay")])];
+    let traffic = RegionTraffic::default();
+    let report = build_access_report(&view, &BTreeMap::new(), &services, &traffic, Timestamp(0));
+    assert!(report.without_effect.is_empty());
+    assert!(report.services[0].exceptions.is_empty());
+}
