@@ -606,6 +606,10 @@ mod tests {
         let narrow = compile("HTTPRoute", &json!([rules[0]]));
         assert!(find_rule(&narrow, "/projects/a%2Fsecrets").is_some());
         assert!(find_rule(&narrow, "/projects/..%2Fsecrets").is_none());
+        let styles = compile("HTTPRoute", &json!([rule("RegularExpression", "/.*[.]css", "pay")]));
+        for (path, is_served) in [("/a;v=1/b.css", true), ("/admin;.css", false), ("/admin%3B.css", false)] {
+            assert_eq!(find_rule(&styles, path).is_some(), is_served, "{path}");
+        }
         let mut guarded = rule("Exact", "/projects/a/secrets", "pay");
         guarded["matches"][0]["headers"] = json!([{"name": "x-key", "value": "1"}]);
         let gateway = compile("HTTPRoute", &json!([rules[0], guarded]));

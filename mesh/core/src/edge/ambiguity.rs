@@ -44,12 +44,14 @@ impl CompiledGateway {
         let (EdgeDecision::Rule(rule, _), Some(path)) = (decision, normalized.decoded()) else {
             return Ok(decision);
         };
+        // Parameters can hide what the rule matched on: to many applications, `/admin;.css` is `/admin`.
+        let has_parameters = || [";", "%3b", "%3B"].iter().any(|it| request.path.contains(it));
         let is_treated_alike = |path: &str| {
             let reading = RequestAttributes { path, ..*request };
             match route(&reading) {
                 EdgeDecision::Rule(other, _) => Arc::ptr_eq(rule, other) || has_same_verdict(rule, other),
                 // A path without a rule protects nothing. Policies judge the readings by themselves.
-                EdgeDecision::NotFound => !self.covers_path(port, &reading),
+                EdgeDecision::NotFound => !has_parameters() && !self.covers_path(port, &reading),
                 EdgeDecision::RedirectToHttps | EdgeDecision::Misdirected => false,
             }
         };
