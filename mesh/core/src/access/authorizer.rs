@@ -344,4 +344,26 @@ mod tests {
             assert!(!compile("renamed", &["/a"]).may_deny_more(&one, None));
         }
     }
+
+    #[test]
+    fn allow_policy_of_a_service_narrows_those_of_the_workload() {
+        let selector = json!({
+            "apiVersion": "isthmus.dev/v1", "kind": "ServiceSelector", "metadata": {"name": "pay", "namespace": "shop"},
+            "spec": {"selector": {"app": "pay"}, "accounts": ["pay"], "ports": [{"name": "http", "port": 80}]},
+        });
+        let rules = |paths: &[&str]| json!([{"to": [{"operation": {"paths": paths}}]}]);
+        let targeted = json!({"targetRefs": [{"kind": "Service", "name": "pay"}], "rules": rules(&["/a"])});
+        for own in [json!([{}]), rules(&["/a", "/b"])] {
+            let objects = [
+                selector.clone(),
+                build_policy("shop", "own", json!({"rules": own})),
+                build_policy("shop", "targeted", targeted.clone()),
+            ];
+            let [wide, narrow] =
+                [2_usize, 3].map(|count| Authorizer::compile(&build_view(&objects[..count]), &build_workload()));
+            assert!(narrow.may_deny_more(&wide, None), "{own}");
+            assert!(!wide.may_deny_more(&narrow, None), "{own}");
+            assert!(!narrow.may_deny_more(&narrow, None), "{own}");
+        }
+    }
 }
