@@ -139,12 +139,8 @@ impl Authorizer {
     #[doc(hidden)]
     #[must_use]
     pub fn may_deny_more(&self, earlier: &Self, call: Option<&AccessRequest<'_>>) -> bool {
-        let becomes_strict = [UnspecifiedMode::For, UnspecifiedMode::Against]
-            .into_iter()
-            .any(|mode| {
-                let call = call.copied().unwrap_or_default().with_unspecified(mode);
-                self.modes.plaintext_denial(&call).is_some() && earlier.modes.plaintext_denial(&call).is_none()
-            });
+        let port = call.and_then(|it| it.to).map(|to| to.port());
+        let becomes_strict = call.is_none_or(|it| it.caller.is_none()) && self.modes.is_stricter(&earlier.modes, port);
         becomes_strict || self.access.may_deny_more(&earlier.access, call)
     }
 
@@ -365,5 +361,23 @@ mod tests {
             assert!(!wide.may_deny_more(&narrow, None), "{own}");
             assert!(!narrow.may_deny_more(&narrow, None), "{own}");
         }
+    }
+
+    #[test]
+    fn closing_one_of_two_plaintext_ports_may_deny_more() {
+        let open = json!({"mode": "PERMISSIVE"});
+        let [one, two] = [json!({"9090": open}), json!({"9090": open, "5432": open})].map(|ports| {
+            let object = json!({
+                "apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication",
+                "metadata": {"name": "pay", "namespace": "shop"},
+                "spec": {
+                    "selector": {"matchLabels": {"app": "pay"}}, "mtls": {"mode": "STRICT"}, "portLevelMtls": ports,
+                },
+            });
+            Authorizer::compile(&build_view(&[object]), &build_workload())
+        });
+        assert!(one.may_deny_more(&two, None));
+        assert!(!two.may_deny_more(&one, None));
+        assert!(two.may_deny_more(&Authorizer::default(), None));
     }
 }

@@ -69,6 +69,18 @@ impl EffectiveMtlsModes {
         self.ports.get(&port).or(self.fallback.as_ref())
     }
 
+    /// Whether `port`, or else any port, is `STRICT` and was not in `earlier`.
+    pub(super) fn is_stricter(&self, earlier: &Self, port: Option<u16>) -> bool {
+        let is_strict = |modes: &Self, port: u16| matches!(modes.for_port(port), Some((MtlsMode::Strict, _)));
+        // Port 0 stands for those that neither lists.
+        let mut ports = self.ports.keys().chain(earlier.ports.keys()).copied().chain([0]);
+        let becomes_strict = |port: u16| is_strict(self, port) && !is_strict(earlier, port);
+        match port {
+            Some(port) => becomes_strict(port),
+            None => ports.any(becomes_strict),
+        }
+    }
+
     /// Returns the reason if a plaintext connection must be rejected.
     #[must_use]
     pub fn plaintext_denial(&self, call: &AccessRequest<'_>) -> Option<DecisionReason> {
