@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use mesh::model::{Namespace, ServiceName};
+use mesh::{
+    model::{Namespace, ServiceName},
+    rules::NO_SELECTOR,
+};
 use serde_json::Value;
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys};
@@ -57,7 +60,9 @@ impl BatchTransaction<'_> {
         for (_, route) in kinds.into_iter().flat_map(|kind| self.read_specs(kind, namespace)) {
             let mut groups = BTreeMap::<_, Vec<String>>::new();
             for name in list_first_labels(&route) {
-                if let Some(spec) = selectors.get(name) {
+                if let Some(spec) = selectors.get(name)
+                    && spec["selector"][NO_SELECTOR.0] != NO_SELECTOR.1
+                {
                     let key = (spec["selector"].to_string(), spec["ports"].to_string());
                     groups.entry(key).or_default().push(name.to_owned());
                 }

@@ -275,14 +275,19 @@ fn definitions_that_share_their_pods_and_a_route_are_kept() {
         let body = serde_json::json!({"spec": {"selector": {"app": app}, "accounts": ["pay"]}}).to_string();
         world.apply_command(put("ServiceSelector", name, Some(body.as_str())));
     }
-    let services = ["pay.shop", "pay-primary.shop", "pay-canary.shop"];
+    for name in ["old", "new"] {
+        let body = r#"{"spec": {"selector": {"isthmus.dev/selector": "(none)"}, "accounts": ["pay"]}}"#;
+        world.apply_command(put("ServiceSelector", name, Some(body)));
+    }
+    let services = ["pay.shop", "pay-primary.shop", "pay-canary.shop", "old.shop"];
     let (epoch, _) = world.attach(build_workload_lease("w1", &services));
     let lessee = LeaseHolderId::Workload(parse_id("w1"));
     world.apply_command(CatalogCommand::Detach { lessee, epoch });
     world.at += 3_600_000;
     let route = r#"{"spec": {"hosts": ["pay.shop"], "http": [{"route": [
+        {"destination": {"host": "old"}}, {"destination": {"host": "new"}},
         {"destination": {"host": "pay-primary"}}, {"destination": {"host": "pay-canary"}}]}]}}"#;
-    for (body, expected) in [(Some(route), [true, true, false]), (None, [false; 3])] {
+    for (body, expected) in [(Some(route), [true, true, false, false]), (None, [false; 4])] {
         world.apply_command(put("VirtualService", "pay", body));
         world.apply_command(CatalogCommand::Sweep);
         assert_eq!(services.map(|it| world.state.is_defined(&parse_id(it))), expected);
