@@ -84,3 +84,18 @@ def check_inference_pool(site: Site) -> None:
     site.put(build_pool())
     expect_outcomes("FailClose without a picker", (ask(first), 503))
     expect("requests outside the pool", servers[stranger].paths + servers[unlisted_port].paths, [])
+
+
+def check_missing_pool(site: Site) -> None:
+    port, ports = allocate_port(), [{"name": "http", "port": 80, "targetPort": 8004}]
+    with network.enter_outside():
+        Application("member", FIRST, 8004)
+    direct = {"matches": [{"path": {"value": "/direct"}}], "backendRefs": [{"name": "chat-inference", "port": 80}]}
+    site.put(
+        build_entry("first", FIRST, "chat"),
+        build_object(ISTHMUS, "ServiceSelector", "chat-inference", selector={"app": "chat"}, accounts=[], ports=ports),
+        build_gateway(port, "HTTP"),
+        build_route(PUBLIC, TO_POOL, direct),
+    )
+    service, pool = (Request(f"http://{SHOP}:{port}{it}", dial=network.dial_from_outside) for it in ("/direct", "/"))
+    expect_outcomes("only its service exists", (service, "member"), (pool, 500))

@@ -38,6 +38,7 @@ GROUPS: Groups[Site] = {
         "kubernetes-ingress": ingress.check_kubernetes_ingress,
         "gateway-api": ingress.check_gateway_api,
         "inference-pool": inference.check_inference_pool,
+        "missing-pool": inference.check_missing_pool,
         "external-services": egress.check_external_services,
         "service-entry-parent": egress.check_service_entry_parent,
         "tls-origination": egress.check_tls_origination,

@@ -63,9 +63,19 @@ pub(super) fn resolve_backend<'a>(
 ) -> Result<&'a ServiceName, Problem> {
     let unsupported = || Problem::new("InvalidKind", format!("{} is not a Service or ServiceImport", to.host));
     let service = to.host.service().ok_or_else(unsupported)?;
-    let (kind, name) = match view.backend_pool(to).and(InferencePoolSpec::name_for(service)) {
-        Some(pool) => (InferencePoolSpec::KIND, pool),
-        None => ("Service", service.name()),
+    // A destination does not keep its kind, and a ServiceImport needs no port either.
+    let names_pools = || {
+        view.object(route)
+            .is_some_and(|it| it.object.body.contains(InferencePoolSpec::GROUP))
+    };
+    let (kind, name) = match InferencePoolSpec::name_for(service) {
+        Some(pool) if view.backend_pool(to).is_some() => (InferencePoolSpec::KIND, pool),
+        // Its service may exist without it, and must not be served without the picker.
+        Some(pool) if to.port.is_none() && names_pools() => {
+            let message = format!("InferencePool {}/{pool} is not found", service.namespace());
+            return Err(Problem::new("BackendNotFound", message));
+        }
+        _ => ("Service", service.name()),
     };
     check_grant(view, route, kind, service.namespace(), name)?;
     Ok(service)
