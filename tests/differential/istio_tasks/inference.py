@@ -2,6 +2,7 @@
 
 import json
 from contextlib import closing
+from dataclasses import replace
 
 from differential.checks import expect
 from differential.istio_tasks import network
@@ -79,6 +80,14 @@ def check_inference_pool(site: Site) -> None:
         site.put(build_pool(failureMode="FailOpen"), build_entry("second", SECOND, "other"))
         expect_always("a former member", (ask(second), first))
         expect_outcomes("FailOpen", (ask("shed"), 429), *[(it, first) for it in failures])
+        closed = build_pool()
+        closed["spec"]["targetPorts"] = [{"number": 8003}]
+        policy = build_object(
+            ISTHMUS, "FailoverPolicy", "chat", service="chat-inference", fallback=[{"service": "ledger"}]
+        )
+        site.put(closed, policy)
+        expect_always("the fallback of ejected members", (replace(ask(f"{FIRST}:8003", ""), method="GET"), "ledger"))
+        site.put(build_pool(failureMode="FailOpen"))
     expect_outcomes("FailOpen without a picker", (ask(other_port), first))
     expect("the original request", json.loads(ask(first).send()[1]), [None, "alias"])
     site.put(build_pool())

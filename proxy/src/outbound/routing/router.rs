@@ -65,6 +65,10 @@ impl Router<'_> {
         if may_fall_back && self.route.is_down {
             fallback = Box::pin(find_fallback(self.local, self.route)).await;
         }
+        if fallback.is_some() {
+            // An endpoint picker chose among the endpoints that are down.
+            context.attempts.picked = Box::default();
+        }
         let route = fallback.as_deref().unwrap_or(self.route);
         let default_timeout = self.local.shared.settings.load().request_timeout;
         let timeout = self.rule().and_then(|rule| rule.timeout).unwrap_or(default_timeout);
