@@ -7,7 +7,7 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use super::{authorize_backends, build_candidates, describe_partial_view, list_weighted_targets};
+use super::{EjectionCounts, authorize_backends, build_candidates, describe_partial_view, list_weighted_targets};
 use crate::{
     api::admin::AdminHandler, error::check_parsed_field, node::context::ApiResult, store::catalog::CatalogState,
 };
@@ -27,7 +27,10 @@ impl AdminHandler {
         let Some((table, protocol)) = found else {
             return Ok(None);
         };
-        let ejected = self.collect_ejections(state, &request.source).await;
+        let ejected = match source.locality.region == self.context.config.region {
+            true => self.collect_ejections(state, &request.source).await,
+            false => EjectionCounts::default(),
+        };
         let headers = request.headers.iter().map(String::as_str);
         let sample = SampleRequest::new(&request.destination, &request.method, &request.path, headers);
         let sample = check_parsed_field("request", sample)?;
