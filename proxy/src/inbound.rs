@@ -321,7 +321,7 @@ impl InboundProxy {
 
     /// Replaces the served services. Called when the registry assigns endpoint IDs and on reload.
     pub fn set_services(&self, served: Vec<InboundService>) {
-        self.shared.authorizer.set_services(&served);
+        self.shared.authorizer.set_services(&served, &self.shared.views.load());
         self.shared.served.store(Arc::new(served));
         self.shared.served_changed.send_replace(());
     }

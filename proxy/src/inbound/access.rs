@@ -42,6 +42,7 @@ use mesh::{
     subscribe::{UsageReporter, ViewReader},
     traffic::sight::sanitize_to_string,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -65,8 +66,8 @@ pub(crate) struct InboundAuthorizer {
     own_id: SpiffeId,
     /// What policies select. Its labels change with the pod's.
     workload: watch::Sender<PolicyWorkload>,
-    /// What `targetRefs` select.
-    services: ArcSwap<Vec<ServiceName>>,
+    /// What `targetRefs` select. Locked while policies are compiled, so that those of an older list never replace newer ones.
+    services: Mutex<Vec<ServiceName>>,
     current: ArcSwapOption<AccessPolicies>,
     pub(super) transport: ArcSwap<InboundTransport>,
     /// Notifies open connections that a Sidecar's listeners have changed.
@@ -164,7 +165,7 @@ impl InboundAuthorizer {
             &deps.metrics,
             &deps.tasks,
         );
-        guard.set_services(served);
+        *guard.services.lock() = served.iter().map(|it| it.service.clone()).collect();
         guard.apply_view(&deps.views.load());
         guard
     }
@@ -181,7 +182,7 @@ impl InboundAuthorizer {
         Self {
             workload: watch::Sender::new(workload),
             own_id,
-            services: ArcSwap::default(),
+            services: Mutex::default(),
             current: ArcSwapOption::empty(),
             transport: ArcSwap::default(),
             listeners_changed: watch::Sender::new(()),
@@ -199,12 +200,12 @@ impl InboundAuthorizer {
 
     fn apply_view(&self, view: &View) {
         if view.region().is_some() {
+            let served = self.services.lock();
             let workload = self.workload.borrow().clone();
             let transport = Arc::new(InboundTransport::compile(view, &workload));
             if self.transport.swap(Arc::clone(&transport)).listeners != transport.listeners {
                 self.listeners_changed.send_replace(());
             }
-            let served = self.services.load_full();
             let policies = AccessPolicies::compile_for_services(view, &workload, Some(served.as_slice()));
             self.set_policies(view, policies);
         }
@@ -226,10 +227,15 @@ impl InboundAuthorizer {
             .send_if_modified(|workload| std::mem::replace(&mut workload.labels, labels) != workload.labels);
     }
 
-    pub(super) fn set_services(&self, served: &[InboundService]) {
-        let names = Arc::new(Vec::from_iter(served.iter().map(|it| it.service.clone())));
-        let has_changed = self.services.swap(Arc::clone(&names)) != names;
-        self.workload.send_if_modified(|_| has_changed);
+    /// Returns once the policies of these services are enforced.
+    pub(super) fn set_services(&self, served: &[InboundService], view: &View) {
+        let names = Vec::from_iter(served.iter().map(|it| it.service.clone()));
+        let previous = std::mem::replace(&mut *self.services.lock(), names.clone());
+        if previous != names {
+            self.apply_view(view);
+            // A newer view may have been applied since `view` was loaded.
+            self.workload.send_modify(|_| {});
+        }
     }
 
     /// Applies each new view and each change of the labels or services. Never returns.
