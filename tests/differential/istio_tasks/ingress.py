@@ -177,7 +177,7 @@ def check_sidecar_listeners(site: Site) -> None:
     tls = {"mode": "SIMPLE", "serverCertificate": str(pair.certificate), "privateKey": str(pair.key)}
     port, selector = LEDGER_TCP_PORTS[0], {"labels": {"app": "ledger"}}
     listeners = [
-        {"port": build_port(port, "TLS"), "tls": tls},
+        {"port": build_port(port, "TLS") | {"number": str(port)}, "tls": tls},
         {"port": build_port(LEDGER_SIDECAR_PORT, "TCP"), "defaultEndpoint": f"0.0.0.0:{LEDGER_TCP_PORTS[1]}"},
     ]
     site.put(build_object(NETWORKING, "Sidecar", "ledger", workloadSelector=selector, ingress=listeners))

@@ -50,7 +50,8 @@ pub(super) fn read_listeners(ingress: &SpecField<'_>) -> Vec<SidecarListener> {
 
 fn read_listener(field: &SpecField<'_>) -> Option<SidecarListener> {
     let written = field.raw()?;
-    let number = written["port"]["number"].as_u64();
+    let number = &written["port"]["number"];
+    let number = number.as_u64().or_else(|| number.as_str()?.parse().ok());
     let Some(port) = number.and_then(|it| u16::try_from(it).ok()) else {
         field.warn("has no effect; set port.number");
         return None;
