@@ -351,7 +351,7 @@ fn fields_of_value(value: &Value, schema: &Value, path: &str, fields: &mut BTree
         fields_of_value(item, &schema["items"], path, fields);
     }
     for (name, value) in value.as_object().into_iter().flatten() {
-        if schema["x-kubernetes-preserve-unknown-fields"] == true {
+        if schema["x-kubernetes-preserve-unknown-fields"] == true && schema["properties"].is_null() {
             return;
         }
         let is_free = schema["additionalProperties"].is_object();

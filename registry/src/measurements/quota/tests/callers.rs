@@ -260,7 +260,9 @@ async fn peer_does_not_evict_the_buckets_of_this_region() {
     for (at, report) in reports[..2].iter_mut().enumerate() {
         (report.limited, report.used, report.proxy) = (key(0), 500, service.replicas[at].0.clone());
     }
-    let grants = service.coordinator.charge(&service.world.state, reports);
+    drop(service.coordinator.charge(&service.world.state, reports));
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let grants = service.coordinator.charge(&service.world.state, Vec::new());
     assert!(grants.iter().any(|it| it.limited == key(0) && it.cap.is_some()));
     assert!(service.coordinator.account_count() <= super::super::coordinator::CALLERS_MAX + 1);
 }
