@@ -128,12 +128,20 @@ fn send_response_head(
 }
 
 impl DirectBridge {
+    fn protocol(&self) -> Protocol {
+        match self.upstream.protocol {
+            // The HTTPS port of a Gateway counts as TCP. That offers no ALPN, so the server expects HTTP/1.1.
+            Protocol::Tcp if self.upstream.mesh_namespace.is_some() => Protocol::Http,
+            declared => declared,
+        }
+    }
+
     async fn handle(self: Arc<Self>, mut call: ProxyRequest, mut body: MuxRecvBody, mut respond: MuxSendBody) {
         if call.receive_upgrade_body(&mut body).await.is_err() {
             return respond.abort();
         }
         self.prepare_request(&mut call);
-        let delivered = match (call.upgrade.is_some(), self.upstream.protocol) {
+        let delivered = match (call.upgrade.is_some(), self.protocol()) {
             (true, Protocol::Http) => Box::pin(self.deliver_upgrade(&call, &mut body, &mut respond)).await,
             (true, _) => {
                 let text = "this application speaks HTTP/2, which has no protocol upgrades";
@@ -176,7 +184,7 @@ impl DirectBridge {
         if call.upgrade.is_some() && matches!(head.method, Method::CONNECT | Method::HEAD) {
             head.method = Method::GET;
         }
-        if self.upstream.tls.is_some() && self.upstream.protocol != Protocol::Http {
+        if self.upstream.tls.is_some() && self.protocol() != Protocol::Http {
             let mut parts = head.uri.clone().into_parts();
             parts.scheme = Some(Scheme::HTTPS);
             if let Ok(uri) = Uri::from_parts(parts) {
