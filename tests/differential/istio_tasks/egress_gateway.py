@@ -13,20 +13,25 @@ from differential.istio_tasks.objects import (
     HTTPS_PORT,
     ISTHMUS,
     NETWORKING,
+    PUBLIC,
     ROOT,
     SECURITY,
     Json,
     build_destination_rule,
+    build_gateway,
     build_object,
     build_port,
     build_port_tls,
+    build_route,
     build_server,
     build_service_entry,
     build_virtual_service,
+    forward_to,
+    match_source,
     route_to,
 )
 from differential.istio_tasks.site import Site
-from differential.mesh import HOST_ADDRESS, try_program
+from differential.mesh import HOST_ADDRESS, allocate_port, try_program
 
 GATEWAY_HOST = f"exit.{ROOT}.svc.cluster.local"
 PORTS = [{"name": "http", "port": 80, "protocol": "http"}, {"name": "tls", "port": 443, "protocol": "tcp"}]
@@ -61,6 +66,15 @@ def expect_through_gateway(site: Site, request: Request, server: str) -> None:
     expect_outcomes("the sidecar calls the gateway, which denies", (request, CLOSED if request.tls else 403))
     site.delete(policy)
     expect_outcomes("the gateway calls the external host", (request, server))
+
+
+def expect_certificate_required(site: Site, port: int) -> None:
+    anonymous = site.build_tls()
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    request = Request(
+        f"https://{PARTNER}", dial=lambda *_: socket.create_connection((HOST_ADDRESS, port)), tls=anonymous
+    )
+    expect_outcomes("a client without a certificate", (request, CLOSED))
 
 
 def check_http(site: Site) -> None:
@@ -105,10 +119,7 @@ def check_istio_mutual(site: Site) -> None:
         rule = {"from": [{"source": {"principals": [f"cluster.local/ns/shop/sa/{account}"]}}]}
         site.put(build_object(SECURITY, "AuthorizationPolicy", f"{ROOT}/exit", selector=selector, rules=[rule]))
         expect_outcomes(f"only {account} is allowed", (PLAIN, outcome))
-    anonymous = site.build_tls()
-    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
-    request = Request(f"https://{PARTNER}", dial=lambda *_: socket.create_connection((HOST_ADDRESS, 80)), tls=anonymous)
-    expect_outcomes("a client without a certificate", (request, CLOSED))
+    expect_certificate_required(site, 80)
 
     def list_versions() -> list[str]:
         command = "openssl", "s_client", "-connect", f"{HOST_ADDRESS}:80", "-servername", PARTNER
@@ -119,6 +130,30 @@ def check_istio_mutual(site: Site) -> None:
     minimum["metadata"]["annotations"] = {"isthmus.dev/min-tls-version": "1.3"}
     site.put(minimum)
     eventually("the mesh's minimum", list_versions, ["-tls1_3"])
+
+
+def check_terminate_mode(site: Site) -> None:
+    port, labels = allocate_port(), {"app": "public"}
+    ports = [{"name": "https", "port": port, "protocol": "tcp"}]
+    tls = {"mode": "Terminate", "options": {"gateway.istio.io/tls-terminate-mode": "ISTIO_MUTUAL"}}
+    entry = {"group": "networking.istio.io", "kind": "ServiceEntry", "name": PARTNER_ENTRY["metadata"]["name"]}
+    site.put(
+        PARTNER_ENTRY,
+        build_object(NETWORKING, "WorkloadEntry", "public", address=HOST_ADDRESS, labels=labels),
+        build_object(ISTHMUS, "ServiceSelector", "public", selector=labels, accounts=[], ports=ports),
+        build_gateway(port, "HTTPS", hostname=PARTNER, tls=tls),
+        build_destination_rule("public", trafficPolicy=build_port_tls(port, mode="ISTIO_MUTUAL", sni=PARTNER)),
+        build_route(entry, forward_to("public", port)),
+        build_route(PUBLIC, forward_to("ledger"), hostnames=[PARTNER]),
+    )
+    expect_outcomes("a client in the mesh", (PLAIN, "ledger"))
+    expect_certificate_required(site, port)
+    targets = [{"group": "gateway.networking.k8s.io", "kind": "Gateway"} | PUBLIC]
+    outcomes: dict[str, str | int] = {"stock": 403, "web": "ledger"}
+    for account, outcome in outcomes.items():
+        rule = match_source(principals=[f"cluster.local/ns/shop/sa/{account}"])
+        site.put(build_object(SECURITY, "AuthorizationPolicy", "public", targetRefs=targets, rules=[rule]))
+        expect_outcomes(f"only {account} is allowed", (PLAIN, outcome))
 
 
 def check_credential_name(site: Site) -> None:

@@ -50,6 +50,7 @@ GROUPS: Groups[Site] = {
         "egress-gateway-origination": egress_gateway.check_tls_origination,
         "credential-name": egress.check_credential_name,
         "egress-gateway-istio-mutual": egress_gateway.check_istio_mutual,
+        "egress-gateway-terminate-mode": egress_gateway.check_terminate_mode,
         "egress-gateway-credential": egress_gateway.check_credential_name,
         "authentication-policy": authentication.check_authentication_policy,
         "mtls-migration": authentication.check_mtls_migration,

@@ -23,6 +23,8 @@ ISTIO_KINDS = {
     "AuthorizationPolicy": "security.istio.io",
     "DestinationRule": "networking.istio.io",
     "PeerAuthentication": "security.istio.io",
+    "ServiceEntry": "networking.istio.io",
+    "Sidecar": "networking.istio.io",
     "Telemetry": "telemetry.istio.io",
     "VirtualService": "networking.istio.io",
 }
