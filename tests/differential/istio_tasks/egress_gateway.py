@@ -154,6 +154,14 @@ def check_terminate_mode(site: Site) -> None:
         rule = match_source(principals=[f"cluster.local/ns/shop/sa/{account}"])
         site.put(build_object(SECURITY, "AuthorizationPolicy", "public", targetRefs=targets, rules=[rule]))
         expect_outcomes(f"only {account} is allowed", (PLAIN, outcome))
+    site.write_secret("shop/partner-exit", PARTNER)
+    site.put(
+        build_object(SECURITY, "AuthorizationPolicy", "public", targetRefs=targets, rules=[{}]),
+        build_gateway(port, "HTTPS", hostname=PARTNER, tls={"certificateRefs": [{"name": "partner-exit"}]}),
+        build_destination_rule("public", trafficPolicy=build_port_tls(port, mode="SIMPLE", sni=PARTNER)),
+        build_route(PUBLIC, forward_to("catalog-v1"), hostnames=[PARTNER]),
+    )
+    expect_outcomes("with a certificate instead", (PLAIN, "v1"))
 
 
 def check_credential_name(site: Site) -> None:

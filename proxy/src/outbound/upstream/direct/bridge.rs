@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use http::{Method, StatusCode, Uri, response, uri::Scheme};
+use http::{HeaderMap, Method, StatusCode, Uri, response, uri::Scheme};
 use mesh::{
     model::Protocol,
     net::{dial::DialError, silence::SilenceLimit},
@@ -30,7 +30,7 @@ use crate::{
         call::ProxyRequest,
         connection_auth::may_be_authenticated,
         exchange,
-        headers::{GUEST, HOPS, REASON, RETRY, SPILLOVER, reason_value},
+        headers::{GUEST, HOPS, REASON, RETRY, SPILLOVER, is_grpc, reason_value},
         http1::{Http1Reader, Http1ResponseFuture, Http1Writer},
         http2::{self, Http2Connection, Http2ConnectionPool, Http2SendError},
         memory::FlowControlWindows,
@@ -128,10 +128,10 @@ fn send_response_head(
 }
 
 impl DirectBridge {
-    fn protocol(&self) -> Protocol {
+    fn protocol(&self, headers: &HeaderMap) -> Protocol {
         match self.upstream.protocol {
-            // The HTTPS port of a Gateway counts as TCP. That offers no ALPN, so the server expects HTTP/1.1.
-            Protocol::Tcp if self.upstream.mesh_namespace.is_some() => Protocol::Http,
+            // An HTTPS port counts as TCP. That offers no ALPN, so the server expects HTTP/1.1.
+            Protocol::Tcp if self.upstream.tls.is_some() && !is_grpc(headers) => Protocol::Http,
             declared => declared,
         }
     }
@@ -141,7 +141,7 @@ impl DirectBridge {
             return respond.abort();
         }
         self.prepare_request(&mut call);
-        let delivered = match (call.upgrade.is_some(), self.protocol()) {
+        let delivered = match (call.upgrade.is_some(), self.protocol(&call.head.headers)) {
             (true, Protocol::Http) => Box::pin(self.deliver_upgrade(&call, &mut body, &mut respond)).await,
             (true, _) => {
                 let text = "this application speaks HTTP/2, which has no protocol upgrades";
@@ -184,7 +184,7 @@ impl DirectBridge {
         if call.upgrade.is_some() && matches!(head.method, Method::CONNECT | Method::HEAD) {
             head.method = Method::GET;
         }
-        if self.upstream.tls.is_some() && self.protocol() != Protocol::Http {
+        if self.upstream.tls.is_some() && self.protocol(&head.headers) != Protocol::Http {
             let mut parts = head.uri.clone().into_parts();
             parts.scheme = Some(Scheme::HTTPS);
             if let Ok(uri) = Uri::from_parts(parts) {
