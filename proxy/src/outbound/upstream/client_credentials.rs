@@ -1,7 +1,7 @@
 //! Originates TLS with the Secret in a DestinationRule's `credentialName`. A proxy reads only Secrets of its own namespace,
 //! and only from the first connection for which a rule entitles it to one.
 
-use std::{collections::HashMap, io, sync::Arc};
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use mesh::{
@@ -25,6 +25,9 @@ use crate::{
         source::{SecretSource, SecretUpdates},
     },
 };
+
+/// A source that denies access never answers, and the client should learn why before it gives up.
+const FIRST_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `None` until the source has answered.
 type LoadedCredentials = Option<Arc<Credentials>>;
@@ -58,11 +61,10 @@ impl ClientCredentials {
     ) -> io::Result<TlsStream<TcpStream>> {
         let failed = |reason: String| io::Error::other(format!("tls.credentialName {}: {reason}", credential.secret));
         let mut versions = self.subscribe(credential).map_err(failed)?;
-        let loaded = versions
-            .wait_for(Option::is_some)
+        let loaded = tokio::time::timeout(FIRST_VERSION_TIMEOUT, versions.wait_for(Option::is_some))
             .await
             .ok()
-            .and_then(|it| (*it).clone());
+            .and_then(|it| (*it.ok()?).clone());
         let loaded: Arc<Credentials> = loaded.unwrap_or_default();
         let mut config = build_config(tls, credential, &loaded).map_err(failed)?;
         config.alpn_protocols = alpn;
