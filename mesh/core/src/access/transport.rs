@@ -49,6 +49,9 @@ impl InboundTransport {
             if matches!(transport.modes.for_port(listener.port), Some((MtlsMode::Strict, _))) {
                 listener.tls = None;
             }
+            if let Some(Ok(tls)) = &mut listener.tls {
+                tls.requires_tls13 |= transport.requires_tls13;
+            }
             transport.listeners.entry(listener.port).or_insert(listener);
         }
         transport
@@ -105,5 +108,15 @@ mod tests {
         let sources = compile(&[object]).client_cert_sources;
         assert_eq!(sources.len(), 1);
         assert_eq!(sources[0].trust_domain().as_str(), "unreadable.invalid");
+    }
+
+    #[test]
+    fn the_minimum_version_covers_listeners() {
+        let mut minimum = build_test_object("security.istio.io/v1", "PeerAuthentication", &json!({}));
+        minimum["metadata"]["annotations"] = json!({"isthmus.dev/min-tls-version": "1.3"});
+        let tls = json!({"mode": "SIMPLE", "serverCertificate": "/a", "privateKey": "/b", "httpsRedirect": false});
+        let spec = json!({"ingress": [{"port": {"number": 443}, "tls": tls}]});
+        let transport = compile(&[minimum, build_test_object("networking.istio.io/v1", "Sidecar", &spec)]);
+        assert!(matches!(&transport.listeners[&443].tls, Some(Ok(tls)) if tls.requires_tls13));
     }
 }

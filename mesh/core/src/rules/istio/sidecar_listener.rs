@@ -122,6 +122,7 @@ fn parse_tls(written: &Value) -> Result<SidecarTls, String> {
                 let names = serde_json::from_value::<Vec<Box<str>>>(value.clone());
                 tls.subject_alt_names = names.map_err(|_| "write subjectAltNames as a list of names")?;
             }
+            ("httpsRedirect", _) if value.as_bool() == Some(false) => {}
             ("minProtocolVersion", Some("TLSV1_3")) => tls.requires_tls13 = true,
             ("minProtocolVersion", Some("TLS_AUTO" | "TLSV1_0" | "TLSV1_1" | "TLSV1_2"))
             | ("maxProtocolVersion", Some("TLS_AUTO" | "TLSV1_3"))
