@@ -129,13 +129,14 @@ async fn apply_is_atomic_and_changes_can_be_rolled_back() {
     );
     assert_output_contains(&cli.run(0, &["get"]), &["no objects"]);
     let made = cli.run(0, &["apply", "-f", &file]);
+    assert_output_contains(&made, &["pay.shop v2 has no endpoints"]);
     assert_eq!(
-        made,
+        strip_warnings(&made),
         "DestinationRule shop/pay created\nVirtualService shop/pay created\n"
     );
     let again = cli.run(0, &["apply", "-f", &file]);
     assert_eq!(
-        again,
+        strip_warnings(&again),
         "DestinationRule shop/pay unchanged\nVirtualService shop/pay unchanged\n"
     );
 
@@ -165,7 +166,10 @@ async fn apply_is_atomic_and_changes_can_be_rolled_back() {
         &cli.run(0, &["diff", "-f", &half]),
         &["\n-          weight: 90\n+          weight: 50\n"],
     );
-    assert_eq!(cli.run(0, &["apply", "-f", &half]), "VirtualService shop/pay changed\n");
+    assert_eq!(
+        strip_warnings(&cli.run(0, &["apply", "-f", &half])),
+        "VirtualService shop/pay changed\n"
+    );
     let past = cli.run(0, &["history", "vs", "shop/pay"]);
     assert_output_contains(&past, &["created", "spec.http[1].route[0].weight: 90 → 50", "operator"]);
 
@@ -183,7 +187,7 @@ async fn apply_is_atomic_and_changes_can_be_rolled_back() {
     );
 
     assert_eq!(
-        cli.run(0, &["rollback", "vs", "pay", "-n", "shop"]),
+        strip_warnings(&cli.run(0, &["rollback", "vs", "pay", "-n", "shop"])),
         "VirtualService shop/pay changed\n"
     );
     assert_output_contains(
@@ -200,7 +204,7 @@ async fn apply_is_atomic_and_changes_can_be_rolled_back() {
         &["VirtualService shop/pay not found in this region"],
     );
     assert_eq!(
-        cli.run(0, &["rollback", "vs", "shop/pay"]),
+        strip_warnings(&cli.run(0, &["rollback", "vs", "shop/pay"])),
         "VirtualService shop/pay created\n"
     );
     let gone = cli.run(0, &["delete", "-f", &file]);
@@ -212,6 +216,13 @@ async fn apply_is_atomic_and_changes_can_be_rolled_back() {
         &cli.run(0, &["delete", "-f", &file]),
         &["VirtualService shop/pay absent"],
     );
+}
+
+fn strip_warnings(output: &str) -> String {
+    output
+        .split_inclusive('\n')
+        .filter(|line| !line.contains("warning: "))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
