@@ -159,9 +159,9 @@ def check_terminate_mode(site: Site) -> None:
         build_object(SECURITY, "AuthorizationPolicy", "public", targetRefs=targets, rules=[{}]),
         build_gateway(port, "HTTPS", hostname=PARTNER, tls={"certificateRefs": [{"name": "partner-exit"}]}),
         build_destination_rule("public", trafficPolicy=build_port_tls(port, mode="SIMPLE", sni=PARTNER)),
-        build_route(PUBLIC, forward_to("catalog-v1"), hostnames=[PARTNER]),
+        build_route(PUBLIC, forward_to("catalog-old"), hostnames=[PARTNER]),
     )
-    expect_outcomes("with a certificate instead", (PLAIN, "v1"))
+    expect_outcomes("with a certificate instead", (PLAIN, "old"))
 
 
 def check_credential_name(site: Site) -> None:
