@@ -20,6 +20,7 @@ use mesh::{
 use proxy::edge::{SecretSource, SecretUpdates};
 use tokio::signal::unix::{SignalKind, signal};
 
+pub(crate) use self::config::read_variable;
 use self::{config::parse_proxy_config, hot_restart::run_restartable, reload::ReloadableConfig};
 use crate::{
     args::{DaemonArgs, GatewayArgs, LogArgs, ProxyArgs, RegistryArgs},
@@ -74,7 +75,11 @@ pub(crate) async fn run_gateway(args: GatewayArgs) -> CliResult {
     let (file, config) = ReloadableConfig::read(settings, eastwest_gateway::Config::parse)?;
     file.reload_on_hangup(signal(SignalKind::hangup())?, |_| false, drop, &stop);
     let identity = config.identity.clone();
-    let gateway = async { eastwest_gateway::run(config, stop.clone()).await.or_fail() };
+    let gateway = async {
+        eastwest_gateway::run_with_environment(config, read_variable, stop.clone())
+            .await
+            .or_fail()
+    };
     run_restartable("gateway", &identity, &stop, Box::pin(gateway)).await
 }
 

@@ -85,7 +85,13 @@ fn execute_command(cli: Cli) -> CliResult<ExitCode> {
     let runtime = memory::build_tokio_runtime(runtime.enable_all())?;
     let has_access_log = matches!(
         cli.command,
-        CliCommand::Run(_) | CliCommand::Ingress(_) | CliCommand::Proxy(_) | CliCommand::SharedProxy(_)
+        CliCommand::Run(_)
+            | CliCommand::Ingress(_)
+            | CliCommand::Proxy(_)
+            | CliCommand::SharedProxy(_)
+            | CliCommand::EgressGateway(_)
+            | CliCommand::Gateway(_)
+            | CliCommand::Up(_)
     );
     let done = runtime.block_on(dispatch_command(cli));
     if let Err(error) = &done {

@@ -6,6 +6,7 @@ use std::{future::poll_fn, net::SocketAddr, pin::pin, sync::Arc};
 use mesh::{
     net::listen::{AcceptedConnection, BoundedAcceptor, reset_on_close},
     runtime::{ExitPolicy, TaskSupervisor, clock},
+    telemetry::{ConnectionEnd, ConnectionLog},
 };
 use tokio::net::TcpStream;
 
@@ -16,7 +17,7 @@ use crate::{
     probe,
     refusal::RefusalReason,
     relay::{DialedEndpoint, OpenTunnel},
-    report::TunnelLogEntry,
+    report::{TunnelLogEntry, find_source_region},
     state::{ConnectionPermit, GatewayState},
 };
 
@@ -31,6 +32,9 @@ pub(crate) async fn run(mut acceptor: BoundedAcceptor, gateway: Arc<GatewayState
         };
         let Some(permit) = ConnectionPermit::try_acquire(&gateway, peer.ip(), slot) else {
             gateway.metrics.record_refusal(RefusalReason::SourceFull, peer, &"");
+            gateway
+                .log_connection(peer)
+                .refuse(RefusalReason::SourceFull.as_str(), &"");
             reset_on_close(&stream);
             continue;
         };
@@ -49,15 +53,20 @@ pub(crate) async fn run(mut acceptor: BoundedAcceptor, gateway: Arc<GatewayState
 /// Handles a connection until its tunnel is open. Returns `None` if it was refused or was a probe.
 async fn serve_connection(mut stream: TcpStream, peer: SocketAddr, mut permit: ConnectionPermit) -> Option<OpenTunnel> {
     let gateway = Arc::clone(&permit.gateway);
-    let began = clock::now();
+    let (began, log) = (clock::now(), gateway.log_connection(peer));
     let opened = tokio::select! {
-        opened = open_connection(&gateway, &mut stream) => opened,
+        opened = open_connection(&gateway, &mut stream, &log) => opened,
         // This pending handshake was evicted to make room for a newer one.
         () = permit.slot.evicted() => Err((RefusalReason::HandshakesFull, String::new())),
         () = gateway.cut.triggered() => return None,
     };
     match opened {
-        Ok(TunnelOrProbe::Tunnel(endpoint)) => {
+        Ok(TunnelOrProbe::Tunnel(mut endpoint)) => {
+            if let Some(report) = &mut endpoint.report {
+                log.update(|record| record.upstream = endpoint.stream.peer_addr().ok());
+                log.set_end(ConnectionEnd::Cut);
+                report.log = Some(log);
+            }
             permit.slot.mark_authenticated();
             gateway.metrics.open_seconds.record(began.elapsed().as_secs_f64());
             return Some(OpenTunnel::new(stream, permit, endpoint));
@@ -70,6 +79,7 @@ async fn serve_connection(mut stream: TcpStream, peer: SocketAddr, mut permit: C
         Ok(TunnelOrProbe::TcpCheck) => gateway.metrics.record_tcp_check(peer),
         Err((refusal, server_name)) => {
             gateway.metrics.record_refusal(refusal, peer, &server_name);
+            log.refuse(refusal.as_str(), &"");
             refuse_connection(stream, refusal).await;
         }
     }
@@ -88,7 +98,11 @@ enum TunnelOrProbe {
 type RefusedConnection = (RefusalReason, String);
 
 /// Reads the ClientHello, admits the connection and dials an endpoint.
-async fn open_connection(gateway: &GatewayState, stream: &mut TcpStream) -> Result<TunnelOrProbe, RefusedConnection> {
+async fn open_connection(
+    gateway: &GatewayState,
+    stream: &mut TcpStream,
+    log: &ConnectionLog,
+) -> Result<TunnelOrProbe, RefusedConnection> {
     let config = &gateway.config;
     let read = read_hello(stream, config.limits.hello_bytes, config.timeouts.hello);
     let Some((hello, bytes)) = read.await.map_err(|refusal| (refusal, String::new()))? else {
@@ -96,10 +110,15 @@ async fn open_connection(gateway: &GatewayState, stream: &mut TcpStream) -> Resu
     };
     let refused = |refusal| (refusal, hello.server_name.clone());
     let view = gateway.views.load();
+    log.update(|record| {
+        record.server_name = Some(hello.server_name.clone());
+        record.source_region = find_source_region(&hello, &view);
+    });
     let sni = match admit_hello(&hello, &view, &config.cluster).map_err(refused)? {
         AdmissionDecision::Probe => return Ok(TunnelOrProbe::Probe(bytes)),
         AdmissionDecision::Tunnel(sni) => sni,
     };
+    log.update(|record| record.service = format!("{}:{}", sni.service, sni.port));
     if view
         .gateways()
         .any(|it| it.id == config.id && view.is_gateway_out(it, clock::wall()))
@@ -108,7 +127,7 @@ async fn open_connection(gateway: &GatewayState, stream: &mut TcpStream) -> Resu
     }
     let permit = gateway.loads.try_acquire(&sni.service, &view);
     let mut permit = permit.map_err(|_| refused(RefusalReason::ServiceFull))?;
-    let report = TunnelLogEntry::begin(&sni, &hello, bytes.len(), &view);
+    let report = TunnelLogEntry::begin(&sni, &hello, bytes.len(), &view, log);
     drop(view);
     let stream = dial_endpoint(gateway, &sni, &mut permit, &bytes)
         .await

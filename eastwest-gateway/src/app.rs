@@ -23,6 +23,7 @@ use mesh::{
         LeaseAttachment, LeaseHolder, Subscription, SubscriptionConfig, ViewReader, WatchInterest,
         attach::AttachConfig, prepare_takeover,
     },
+    telemetry::EnvLookup,
 };
 use proto::registry::v1 as pb;
 use thiserror::Error;
@@ -31,7 +32,7 @@ use tracing::{info, warn};
 
 use crate::{
     accept, advertise::AdvertisedAddress, config::Config, load::OpenTunnelTracker, metrics::GatewayMetrics,
-    state::GatewayState,
+    report::spawn_access_log, state::GatewayState,
 };
 
 /// Minimum interval between writes of the view cache, which is only needed to start while the registry is down.
@@ -93,10 +94,16 @@ impl Running {
 
 /// Runs a gateway until `stop` is triggered and its tunnels have closed.
 pub async fn run(config: Config, stop: Shutdown) -> Result<(), Error> {
+    run_with_environment(config, |_| None, stop).await
+}
+
+/// Like [`run`], with the `OTEL_*` variables that `variable` looks up.
+#[doc(hidden)]
+pub async fn run_with_environment(config: Config, variable: EnvLookup, stop: Shutdown) -> Result<(), Error> {
     tokio::select! {
         // Startup can wait for the registry indefinitely, so it must be cancelable.
         () = stop.triggered() => return Ok(()),
-        running = start(config, stop.clone()) => running?,
+        running = start_with_environment(config, variable, stop.clone()) => running?,
     }
     .finish()
     .await
@@ -106,11 +113,20 @@ pub async fn run(config: Config, stop: Shutdown) -> Result<(), Error> {
 /// registry; then accepts clients and registers. Until then connections are refused and `/ready` lists what is pending.
 /// Call [`Running::finish`] to shut it down.
 pub fn start(config: Config, stop: Shutdown) -> BoxFuture<'static, Result<Running, Error>> {
-    // Boxed, so that the data path is compiled in this crate: an `async fn` is compiled by each crate that awaits it.
-    Box::pin(start_gateway(config, stop))
+    start_with_environment(config, |_| None, stop)
 }
 
-async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error> {
+#[doc(hidden)]
+pub fn start_with_environment(
+    config: Config,
+    variable: EnvLookup,
+    stop: Shutdown,
+) -> BoxFuture<'static, Result<Running, Error>> {
+    // Boxed, so that the data path is compiled in this crate: an `async fn` is compiled by each crate that awaits it.
+    Box::pin(start_gateway(config, variable, stop))
+}
+
+async fn start_gateway(config: Config, variable: EnvLookup, stop: Shutdown) -> Result<Running, Error> {
     // Trial bind, to report a port conflict before waiting for the registry.
     if !handover::has_inherited_sockets() {
         drop(listen_tcp(config.listen)?);
@@ -144,7 +160,7 @@ async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error>
         tasks.join(JOIN_DEADLINE).await?;
         return Err(Error::Subscription);
     }
-    let data_path = RunningDataPlane::start(&config, admin, views, identity.clone(), runtime.clone())?;
+    let data_path = RunningDataPlane::start(&config, admin, views, identity.clone(), variable, runtime.clone())?;
     // With a cached view the gateway can serve while the registry is down, so registration does not gate readiness.
     let ready = if from_disk {
         Readiness::default()
@@ -275,6 +291,7 @@ impl RunningDataPlane {
         admin: AdminListeners,
         views: ViewReader,
         identity: LocalIdentity,
+        variable: EnvLookup,
         runtime: GatewayRuntime,
     ) -> Result<Self, Error> {
         let tunnels = listen_tcp(config.listen)?;
@@ -298,6 +315,7 @@ impl RunningDataPlane {
         let beating = relays.clone();
         runtime.spawn("beat", async move { beating.run_timer().await });
         let gateway = Arc::new(GatewayState {
+            log: spawn_access_log(config, variable, views.clone(), &runtime.metrics, &runtime.tasks),
             views,
             identity,
             loads: OpenTunnelTracker::new(limits.connections_per_service, &runtime.metrics),

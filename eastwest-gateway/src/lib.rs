@@ -23,7 +23,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use app::{Addresses, Error, Running, run, start};
+pub use app::{Addresses, Error, Running, run, run_with_environment, start, start_with_environment};
 #[expect(deprecated, reason = "kept for programs written for release 0.1.0")]
 pub use config::IdentityConfig;
 pub use config::{Config, LimitConfig, TimeoutConfig};

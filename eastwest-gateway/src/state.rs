@@ -1,6 +1,9 @@
 //! State that all connections of the gateway share, and each connection's permit.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use mesh::{
     identity::LocalIdentity,
@@ -11,6 +14,7 @@ use mesh::{
     },
     runtime::{DrainGuard, DrainTracker, Shutdown},
     subscribe::ViewReader,
+    telemetry::{AccessLog, ConnectionLog},
 };
 
 use crate::{config::Config, load::OpenTunnelTracker, metrics::GatewayMetrics};
@@ -23,6 +27,7 @@ pub(crate) struct GatewayState {
     pub(crate) loads: OpenTunnelTracker,
     pub(crate) metrics: GatewayMetrics,
     pub(crate) relays: RelayPool,
+    pub(crate) log: Arc<AccessLog>,
     /// Open connections per source address.
     pub(crate) sources: KeyedLimiter<IpAddr>,
     /// Counts open connections, so that shutdown can wait for them.
@@ -31,6 +36,14 @@ pub(crate) struct GatewayState {
     pub(crate) stop: Shutdown,
     /// Signals the gateway to close all remaining connections.
     pub(crate) cut: Shutdown,
+}
+
+impl GatewayState {
+    pub(crate) fn log_connection(&self, client: SocketAddr) -> ConnectionLog {
+        let log = self.log.begin_connection("gateway", self.log.server_filter());
+        log.update(|record| record.client = Some(client));
+        log
+    }
 }
 
 /// Counts a connection against the per-source and listener limits, and holds up the drain until dropped.

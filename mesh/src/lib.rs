@@ -1,7 +1,7 @@
 //! The I/O that the daemons share: identity and TLS, sockets, the registry client, DNS, runtime support and telemetry.
 //! Re-exports the types and logic of `mesh-core`. Depends on `proto`, but on no daemon.
 //!
-//! Layers, lowest first: `input`, `runtime` < `ops` < `identity` < `net` < `renew`, `subscribe` < `admin`, `dns`.
+//! Layers, lowest first: `input`, `runtime` < `ops` < `identity` < `net` < `telemetry`, `renew`, `subscribe` < `admin`, `dns`.
 
 pub mod admin;
 mod compat;
@@ -14,6 +14,8 @@ pub mod ops;
 pub mod renew;
 pub mod runtime;
 pub mod subscribe;
+#[doc(hidden)]
+pub mod telemetry;
 
 pub use mesh_core::{edge, health, limits, quota, route, traffic, yaml};
 

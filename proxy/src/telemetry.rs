@@ -5,24 +5,22 @@ mod buckets;
 mod chain;
 mod context;
 mod edge;
-mod export;
 mod first_response;
 mod load;
 mod log;
 mod observe;
-mod otlp;
 mod outcome;
 mod overdue;
 mod party;
 mod plan;
 mod settings;
-mod spool;
 mod tally;
 mod taps;
+#[cfg(test)]
+mod tests;
 mod trace;
 mod usual;
 mod waiting;
-mod zipkin;
 
 use std::{
     borrow::Cow,
@@ -41,14 +39,15 @@ use mesh::{
     rules::{self, personal_data},
     runtime::{TaskSupervisor, clock},
     subscribe::TapChannel,
+    telemetry::AccessLog,
     traffic::{self, RequestStats, TrafficCallee, TrafficCaller},
 };
 use proto::registry::v1 as pb;
 use tokio::time::Instant;
 
 use self::{
-    edge::TrafficMetricsTable, load::InboundLoadTable, log::AccessLogEntry, overdue::WaitingMonitor,
-    party::MetricReporter, plan::TelemetryPolicy, spool::TelemetryBuffer, tally::TrafficReportKey, taps::TapRecorder,
+    context::TraceContext, edge::TrafficMetricsTable, load::InboundLoadTable, log::AccessLogEntry,
+    overdue::WaitingMonitor, party::MetricReporter, plan::TelemetryPolicy, tally::TrafficReportKey, taps::TapRecorder,
     trace::RequestTracer,
 };
 use crate::http::{
@@ -82,7 +81,7 @@ pub struct ProxyTelemetry {
     /// Whether the request that the application got last is a guest: one from another region that yields to local clients.
     serves_guest: AtomicBool,
     plan: Arc<ArcSwap<TelemetryPolicy>>,
-    log: Arc<TelemetryBuffer>,
+    log: Arc<AccessLog>,
     /// The metrics for requests whose destination is unknown.
     unknown_edge: Arc<EdgeMetrics>,
     /// Replaces `unknown_edge` at an ingress, with the name under which it is reported.
@@ -132,21 +131,21 @@ impl ProxyTelemetry {
         let resource = own.resource_attributes(id, &settings);
         let (taps, tapped) = TapRecorder::new(&own.principal, tasks);
         let dialer = ServiceDialer::default();
+        let (file, region) = (settings.access_log_file.clone(), own.region.clone());
+        let (variable, planned) = (settings.variable, Arc::clone(&plan));
+        let log = AccessLog::spawn(file, variable, resource.clone(), dialer.clone(), metrics, tasks);
+        let tracer = RequestTracer::new(planned, &settings, region, resource, dialer.clone(), metrics, tasks);
         Arc::new(Self {
             taps,
-            dialer: dialer.clone(),
+            dialer,
             tapped,
             serves_guest: AtomicBool::new(false),
             unknown_edge: to("unknown", Protocol::Http),
             local_replies: OnceLock::new(),
             outside: to("PassthroughCluster", Protocol::Http),
             outside_tcp: to("PassthroughCluster", Protocol::Tcp),
-            tracer: Arc::new(RequestTracer {
-                spans: export::spawn_exporter(Arc::clone(&plan), &settings, resource, dialer, metrics, tasks),
-                variable: settings.variable,
-                region: own.region.clone(),
-            }),
-            log: log::spawn_writer(settings.access_log_file, metrics, tasks),
+            tracer: Arc::new(tracer),
+            log,
             plan,
             own,
             edges,
@@ -294,6 +293,7 @@ impl ProxyTelemetry {
     /// Applies the Telemetry objects in `view` that select this workload.
     pub(crate) fn apply_view(&self, view: &View, namespace: &Namespace, labels: &Labels) {
         let objects = rules::telemetry::TelemetrySpec::for_workload(view, namespace, labels);
+        self.log.apply_objects(&objects);
         let is_tagged = personal_data::is_tagged(labels.get(personal_data::KEY));
         self.update_policy(|plan| (plan.objects, plan.has_personal_data) = (objects.clone(), is_tagged));
     }
@@ -340,7 +340,7 @@ impl ProxyTelemetry {
     pub(crate) fn record_request<'a>(
         &self,
         request: &CompletedRequest<'_>,
-        trace: Option<Box<RequestTrace>>,
+        mut trace: Option<Box<RequestTrace>>,
         details: impl FnOnce() -> RequestDetails<'a>,
     ) {
         let (plan, side) = (self.plan.load(), request.side);
@@ -381,8 +381,11 @@ impl ProxyTelemetry {
             return;
         }
         let details = details();
-        let id = trace.as_deref().filter(|_| is_tapped || is_logged);
-        let id = id.map(RequestTrace::id);
+        if trace.is_none() && (is_failed || duration > taps::SLOW_THRESHOLD) {
+            trace = self.tracer.start_late_trace(&plan, request, is_failed);
+        }
+        let number = trace.as_ref().filter(|_| is_tapped || is_logged).map(|it| it.trace);
+        let id = number.map(|number| format!("{number:032x}"));
         if is_tapped {
             self.taps
                 .capture(request, outcome, is_failed, duration, &details, id.as_deref());
@@ -396,7 +399,8 @@ impl ProxyTelemetry {
                 trace: id.as_deref(),
                 destination_version: self.destination_version(side, details.upstream),
             };
-            self.log.add(|line| entry.write(line));
+            let find_trace = || number.or_else(|| Some(TraceContext::extract(&request.head.headers)?.trace));
+            self.log.add_line(find_trace, is_failed, |line| entry.write(line));
         }
         if let Some(trace) = trace {
             trace.finish(request, outcome, &details);
@@ -411,15 +415,6 @@ impl ProxyTelemetry {
         if let Some(latency) = request.response.latency(request.began.at, duration, is_unary) {
             edge.record_for_registry(failure, u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
         }
-    }
-
-    /// The version that served a request, as in the metrics; `None` if it reached no endpoint.
-    fn destination_version<'a>(&'a self, side: ReporterSide, upstream: Option<&'a Endpoint>) -> Option<&'a str> {
-        if side == ReporterSide::Server {
-            return Some(&self.own.version);
-        }
-        let version = upstream?.labels.get("version").filter(|version| !version.is_empty());
-        Some(version.unwrap_or(party::DEFAULT_VERSION))
     }
 }
 

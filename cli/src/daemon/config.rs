@@ -62,13 +62,16 @@ pub(super) fn parse_egress_gateway_config(text: &str) -> Result<proxy::Config, C
     Ok(config)
 }
 
+#[expect(clippy::disallowed_methods, reason = "variables are read here")]
+pub(crate) fn read_variable(name: &str) -> Option<String> {
+    env::var(name).ok()
+}
+
 fn add_process_hooks(config: &mut proxy::Config) {
     config.threads.on_idle = memory::release_idle_memory;
-    #[expect(clippy::disallowed_methods, reason = "variables are read here")]
-    let variable = |name: &str| env::var(name).ok();
-    config.telemetry.variable = variable;
+    config.telemetry.variable = read_variable;
     // The environment is shared with the application, so invalid values must not prevent startup.
-    if let Err(error) = config.telemetry.apply_environment(variable) {
+    if let Err(error) = config.telemetry.apply_environment(read_variable) {
         render::print_stderr(&format!("isthmus: tracing is off: {error}"));
     }
 }

@@ -194,7 +194,8 @@ async fn serve_gateway(
             Some(file) => renew_gateway_token(file, up).await.map(Ok)?,
             None => Ok(()),
         };
-        let gateway = eastwest_gateway::start(config, stop.clone()).await.map_err(failed)?;
+        let gateway = eastwest_gateway::start_with_environment(config, daemon::read_variable, stop.clone());
+        let gateway = gateway.await.map_err(failed)?;
         match token {
             Ok(()) => gateway.ready.wait().await,
             Err(_) => warn!("no new token for the gateway; it registers once the registry accepts writes"),

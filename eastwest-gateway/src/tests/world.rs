@@ -198,7 +198,8 @@ impl TestGateway {
         let runtime = GatewayRuntime::new(Shutdown::default());
         let identity = domain.identity("/ns/isthmus-system/sa/gateway", &[]);
         let admin = runtime.start_admin(&config).unwrap();
-        let data_path = RunningDataPlane::start(&config, admin, views, identity.clone(), runtime.clone()).unwrap();
+        let data_path =
+            RunningDataPlane::start(&config, admin, views, identity.clone(), |_| None, runtime.clone()).unwrap();
         Self {
             domain,
             identity,

@@ -3,7 +3,7 @@
 
 use std::pin::pin;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Collected, Full, Limited};
 use hyper::{body::Incoming, client::conn};
@@ -43,6 +43,16 @@ pub fn with_origin_form<B>(mut request: Request<B>) -> Request<B> {
     }
     *request.uri_mut() = uri.path_and_query.map(Uri::from).unwrap_or_default();
     request
+}
+
+/// Frames a gRPC message: a zero compression flag, a 4-byte length, then the message.
+#[doc(hidden)]
+pub fn encode_grpc_frame(message: &[u8]) -> Bytes {
+    let mut frame = BytesMut::with_capacity(message.len() + 5);
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
+    frame.extend_from_slice(message);
+    frame.freeze()
 }
 
 /// Adds the request headers that gRPC requires.

@@ -37,8 +37,11 @@ pub(super) async fn serve_tcp_connection(
         .cloned()
         .ok_or(NoRouteError)?;
     let (_, unrouted) = state.runtime.telemetry.unrouted();
+    let log = &state.runtime.telemetry.log_outbound(|| Some(connection.client));
+    log.update(|record| record.server_name = connection.server_name.as_deref().map(str::to_owned));
     let Some(revoked) = state.filter.admit_connection(connection).await else {
         unrouted.record_connect_result(Err(Reason::AccessDenied), Duration::ZERO);
+        log.refuse(Reason::AccessDenied.code(), &"");
         return Ok(());
     };
     let local = state.outbound.worker(worker);
@@ -47,12 +50,12 @@ pub(super) async fn serve_tcp_connection(
         let backend =
             backend.inspect_err(|_| unrouted.record_connect_result(Err(Reason::NoBackend), Duration::ZERO))?;
         tokio::select! {
-            ended = relay_to_backend(state.outbound.dispatcher(worker), client, &backend) => ended.map(drop),
+            ended = relay_to_backend(state.outbound.dispatcher(worker), client, &backend, log) => ended.map(drop),
             () = wait_until_unrouted(state, connection, &backend) => Ok(()),
         }
     };
     tokio::select! {
-        ended = Box::pin(relayed) => ended.unwrap_or_else(|refusal| log_refusal(local, &refusal)),
+        ended = Box::pin(relayed) => ended.unwrap_or_else(|refusal| log_refusal(local, &refusal, log)),
         () = revoked => {}
     }
     Ok(())

@@ -1,20 +1,11 @@
 //! The parts of gRPC that the proxy needs: message framing, status parsing and error responses.
 
-use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header::CONTENT_TYPE};
+pub(crate) use mesh::net::http_client::encode_grpc_frame;
 
 pub(crate) use super::headers::{GRPC_STATUS as STATUS, parse_grpc_status};
 
 pub(crate) const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-
-/// Frames a message: a zero compression flag, a 4-byte length, then the message.
-pub(crate) fn encode_grpc_frame(message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(message.len() + 5);
-    frame.put_u8(0);
-    frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
-    frame.extend_from_slice(message);
-    frame.freeze()
-}
 
 /// Sets `grpc-status` and `grpc-message`.
 pub(crate) fn set_grpc_status(headers: &mut HeaderMap, status: u16, text: &str) {

@@ -16,6 +16,7 @@ use std::{
 use mesh::{
     net::close::{DELIVERY_TIMEOUT, deliver_on_close},
     runtime::clock,
+    telemetry::{ConnectionEnd, ConnectionLog},
 };
 use tokio::{io::ReadBuf, time::Sleep};
 
@@ -30,6 +31,7 @@ const BUFFER_BYTES: usize = 32 * 1024;
 /// How many times per idle timeout a connection is checked for activity. An idle connection is detected at most one
 /// check interval late.
 pub(super) const IDLE_CHECKS: u32 = 4;
+const IDLE_TIMEOUT: &str = "idle timeout";
 
 /// Connection and byte counters for opaque TCP traffic.
 #[derive(Debug, Default)]
@@ -61,20 +63,30 @@ impl Drop for OpenConnectionGuard<'_> {
     }
 }
 
-/// Relays until both directions end, updating `flow` as data moves. `first` is the client.
+/// Relays until both directions end, updating `flow` and `log` as data moves. `first` is the client.
 /// Fails on an I/O error, or if no data moves for `idle`. Unless it succeeds, both streams are reset.
 pub(crate) async fn relay_streams(
     mut first: impl RelayStream,
     mut second: impl RelayStream,
     idle: Duration,
     flow: &TcpTrafficCounters,
+    log: &ConnectionLog,
 ) -> io::Result<(u64, u64)> {
     flow.opened.fetch_add(1, Ordering::Relaxed);
     let _open = OpenConnectionGuard(flow);
     begin_relay(first.socket());
     begin_relay(second.socket());
-    let copied = copy_both_directions(&mut first, &mut second, idle, flow).await;
-    if copied.is_err() {
+    log.update(|record| record.upstream = second.socket().and_then(|socket| socket.peer_addr().ok()));
+    // This remains if the relay is canceled.
+    log.set_end(ConnectionEnd::Cut);
+    let copied = copy_both_directions(&mut first, &mut second, idle, flow, log).await;
+    log.set_end(match &copied {
+        Ok(_) => ConnectionEnd::Finished,
+        Err(error) if error.to_string() == IDLE_TIMEOUT => ConnectionEnd::Idle,
+        Err(_) => ConnectionEnd::Broken,
+    });
+    if let Err(error) = &copied {
+        log.update(|record| record.error = Some(error.to_string()));
         // Each stream closes as soon as it can, even if the other one still has data to deliver.
         tokio::join!(reset_stream(first), reset_stream(second));
     }
@@ -90,17 +102,23 @@ async fn copy_both_directions(
     second: &mut impl RelayStream,
     idle: Duration,
     flow: &TcpTrafficCounters,
+    log: &ConnectionLog,
 ) -> io::Result<(u64, u64)> {
     let (mut upload, mut download) = (ByteTransfer::new(&flow.received), ByteTransfer::new(&flow.sent));
     let mut failure = DeferredWriteError::new();
     let mut timer = std::pin::pin!(tokio::time::sleep(idle / IDLE_CHECKS));
     let (mut idle_checks, mut checked_at_bytes) = (0, 0);
     poll_fn(|cx| {
-        if let Some(error) = upload.advance(cx, first, second)? {
+        let (received, sent) = (upload.total_bytes, download.total_bytes);
+        let uploaded = upload.advance(cx, first, second);
+        log.add_bytes(upload.total_bytes - received, 0);
+        if let Some(error) = uploaded? {
             download.is_source_reset = is_reset_before_fin(&error);
             failure.defer(error);
         }
-        if let Some(error) = download.advance(cx, second, first)? {
+        let downloaded = download.advance(cx, second, first);
+        log.add_bytes(0, download.total_bytes - sent);
+        if let Some(error) = downloaded? {
             upload.is_source_reset = is_reset_before_fin(&error);
             failure.defer(error);
         }
@@ -122,7 +140,7 @@ async fn copy_both_directions(
 }
 
 pub(super) fn idle_timeout_error() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, "idle timeout")
+    io::Error::new(io::ErrorKind::TimedOut, IDLE_TIMEOUT)
 }
 
 /// Whether a failed write shows that the connection broke before its sender had finished. The kernel reports an error
@@ -255,6 +273,7 @@ impl<'a> ByteTransfer<'a> {
 mod tests {
     use std::sync::Arc;
 
+    use mesh::telemetry::UNLOGGED;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::{TcpListener, TcpStream},
@@ -289,7 +308,7 @@ mod tests {
         client.write_all(b"heartbeat").await.unwrap();
         near.readable().await.unwrap();
         let flow = TcpTrafficCounters::default();
-        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow).await;
+        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow, &UNLOGGED).await;
         relayed.expect_err("the heartbeat was not delivered");
         let mut received = Vec::new();
         let ended = client.read_to_end(&mut received).await;
@@ -313,7 +332,7 @@ mod tests {
         let (mut client, near) = RelayPipe::pair(64);
         let (far, mut server) = RelayPipe::pair(64);
         let flow = Arc::default();
-        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow);
+        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow, &UNLOGGED);
         let client = async {
             client.write_all(b"question").await.unwrap();
             client.shutdown().await.unwrap();
@@ -343,7 +362,7 @@ mod tests {
     async fn dropped_relay_resets_both_sides() {
         let ((client, near), (far, server)) = (socket_pair().await, socket_pair().await);
         let flow = TcpTrafficCounters::default();
-        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow);
+        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow, &UNLOGGED);
         assert!(futures_util::FutureExt::now_or_never(relayed).is_none());
         for mut end in [client, server] {
             assert_eq!(end.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
@@ -357,7 +376,7 @@ mod tests {
         client.shutdown().await.unwrap();
         let (flow, mut received) = (TcpTrafficCounters::default(), Vec::new());
         tokio::select! {
-            ended = relay_streams(&mut near, &mut far, Duration::from_secs(60), &flow) => panic!("ended: {ended:?}"),
+            ended = relay_streams(&mut near, &mut far, Duration::from_secs(60), &flow, &UNLOGGED) => panic!("ended: {ended:?}"),
             read = server.read_to_end(&mut received) => assert_eq!(read.unwrap(), 6),
         }
         // With a linger time of zero, closing discards what is still queued.
@@ -369,7 +388,7 @@ mod tests {
     async fn idle_relay_times_out_with_a_reset() {
         let (mut client, near) = RelayPipe::pair(64);
         let (far, _server) = RelayPipe::pair(64);
-        let error = relay_streams(near, far, Duration::from_secs(60), &Arc::default())
+        let error = relay_streams(near, far, Duration::from_secs(60), &Arc::default(), &UNLOGGED)
             .await
             .expect_err("idle");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

@@ -2,7 +2,9 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::runtime::handover;
+use mesh::{
+    identity::CertVerifyError, model::ServiceName, runtime::handover, telemetry::ConnectionLog, traffic::Reason,
+};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -47,6 +49,27 @@ pub(super) enum InboundConnectionError {
     Http2(#[from] h2::Error),
     #[error(transparent)]
     Mux(#[from] mux::MuxError),
+}
+
+impl InboundConnectionError {
+    /// Records a refusal. A handshake that merely breaks off, as that of a health check does, is none.
+    pub(super) fn log_refusal(&self, log: &ConnectionLog) {
+        let reason = match self {
+            Self::Denied(denied) => denied.reason_code(),
+            Self::Tls(error) if CertVerifyError::from_io_error(error).is_none() => return,
+            Self::Tls(_) | Self::Caller(_) => "bad-certificate",
+            Self::Application(_) | Self::Blocked => Reason::ApplicationDown.code(),
+            Self::Injected => Reason::FaultInjected.code(),
+            Self::Returned { .. } => Reason::OverCapacity.code(),
+            Self::HandshakeTimeout | Self::Evicted | Self::Http2(_) | Self::Mux(_) => return,
+        };
+        log.refuse(reason, self);
+    }
+}
+
+pub(super) fn log_service(log: &ConnectionLog, service: Option<&ServiceName>, port: u16) {
+    let name = || service.map_or_else(|| format!("unknown:{port}"), |it| format!("{it}:{port}"));
+    log.update(|record| record.service = name());
 }
 
 /// Waits until a reload changes this connection's port or `allow` list, so that the client reconnects under the new

@@ -17,6 +17,7 @@ use mesh::{
     },
     route::balance::Fallback,
     runtime::clock,
+    telemetry::ConnectionLog,
 };
 use rustls_pki_types::CertificateDer;
 use tokio::{io::AsyncWriteExt, net::TcpStream, sync::watch};
@@ -28,7 +29,8 @@ use super::{
     access::ConnectionAttributes,
     admit::{self, AdmissionError},
     connection::{
-        InboundConnectionError, detect_and_serve_http, serve_http2, wait_until_reconfigured, wait_until_retired,
+        InboundConnectionError, detect_and_serve_http, log_service, serve_http2, wait_until_reconfigured,
+        wait_until_retired,
     },
     default_endpoint,
     deliver::InboundHandler,
@@ -83,7 +85,9 @@ pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>
             async move {
                 let _guard = guard;
                 let Ok(stream) = stream else { return };
-                match serve_inbound_connection(&local, stream, slot).await {
+                let log = local.shared.telemetry.log_inbound(peer);
+                let served = serve_inbound_connection(&local, stream, slot, &log).await;
+                match served.inspect_err(|error| error.log_refusal(&log)) {
                     Ok(()) => {}
                     Err(InboundConnectionError::Denied(fault)) => {
                         local.shared.metrics.record_denied(&fault);
@@ -130,6 +134,7 @@ async fn serve_inbound_connection(
     local: &Arc<InboundWorker>,
     stream: TcpStream,
     mut slot: ConnectionSlot,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
     let mut captured = None;
@@ -140,7 +145,7 @@ async fn serve_inbound_connection(
         known.await.map_err(|_| InboundConnectionError::HandshakeTimeout)?;
         if terminate::has_tls_listener(shared, to) {
             return tokio::select! {
-                served = Box::pin(terminate::serve_captured(local, stream, to)) => served,
+                served = Box::pin(terminate::serve_captured(local, stream, to, log)) => served,
                 () = slot.evicted() => Err(InboundConnectionError::Evicted),
             };
         }
@@ -149,14 +154,14 @@ async fn serve_inbound_connection(
             () = slot.evicted() => return Err(InboundConnectionError::Evicted),
         };
         if captured.is_none() {
-            return Box::pin(plain::serve_plaintext_connection(local, stream, to, slot)).await;
+            return Box::pin(plain::serve_plaintext_connection(local, stream, to, slot, log)).await;
         }
     }
     let limit = shared.settings.handshake_timeout;
     // Subscribe before the handshake, so that no trust change after its check is missed.
     let changed = shared.identity.changed();
     let (mut stream, admission) = tokio::select! {
-        admitted = tokio::time::timeout(limit, handshake_and_admit(shared, stream, captured.as_ref())) => admitted.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
+        admitted = tokio::time::timeout(limit, handshake_and_admit(shared, stream, captured.as_ref(), log)) => admitted.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
         () = slot.evicted() => return Err(InboundConnectionError::Evicted),
     };
     let with_permit = |admitted: AdmittedConnection| match shared.callers.try_acquire(admitted.client.caller.clone()) {
@@ -182,7 +187,7 @@ async fn serve_inbound_connection(
         }
     };
     slot.mark_authenticated();
-    serve_admitted_connection(local, stream, admitted, changed).await
+    serve_admitted_connection(local, stream, admitted, changed, log).await
 }
 
 /// Serves a connection until it ends or its client loses access. `changed` reports changes of the trust bundles.
@@ -191,6 +196,7 @@ async fn serve_admitted_connection(
     mut stream: TlsStream<ReadAheadSocket>,
     admitted: AdmittedConnection,
     changed: watch::Receiver<u64>,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
     let (id, declared) = (admitted.client.caller.clone(), admitted.client.service.clone());
@@ -200,10 +206,10 @@ async fn serve_admitted_connection(
     let served = async {
         if !admitted.port.protocol.is_http() && terminate::has_tls_listener(shared, origin.to) {
             let service = declared.as_ref().map(|it| &it.service);
-            return Box::pin(terminate::serve_tunneled(local, stream, origin, service)).await;
+            return Box::pin(terminate::serve_tunneled(local, stream, origin, service, log)).await;
         }
         let Some(declared) = declared else {
-            return Box::pin(serve_undeclared_port(shared, stream, &id, &origin, &edge)).await;
+            return Box::pin(serve_undeclared_port(shared, stream, &id, &origin, &edge, log)).await;
         };
         let service = declared.service.clone();
         if admitted.port.protocol.is_http() {
@@ -234,6 +240,7 @@ async fn serve_admitted_connection(
             service,
             origin: &origin,
             fallback: admitted.fallback,
+            log,
         };
         Box::pin(serve_tunnel(shared, stream, request, &edge.flow, &load)).await
     };
@@ -254,6 +261,7 @@ async fn serve_undeclared_port(
     caller: &SpiffeId,
     origin: &ConnectionAttributes,
     edge: &EdgeMetrics,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let (load, port) = (InboundLoadCounter::default(), origin.to.port());
     let request = TunnelRequest {
@@ -261,6 +269,7 @@ async fn serve_undeclared_port(
         service: None,
         origin,
         fallback: None,
+        log,
     };
     tokio::select! {
         biased; // no bytes are relayed to an HTTP port
@@ -306,11 +315,13 @@ async fn handshake_and_admit(
     shared: &InboundState,
     stream: TcpStream,
     captured: Option<&(InboundService, ServedPort)>,
+    log: &ConnectionLog,
 ) -> Result<(TlsStream<ReadAheadSocket>, Result<AdmittedConnection, AdmissionError>), InboundConnectionError> {
     let from = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
     let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAheadSocket::new(stream));
     let mut start = start.await.map_err(InboundConnectionError::Tls)?;
     let served = shared.served.load();
+    log.update(|record| record.server_name = start.client_hello().server_name().map(str::to_owned));
     let pod_name = start.client_hello().server_name().and_then(PodSni::parse);
     let found = match (captured, pod_name) {
         (Some((service, port)), _) => {
@@ -335,6 +346,7 @@ async fn handshake_and_admit(
         let _ = start.io.write_all(&UNRECOGNIZED_NAME_ALERT).await;
     }
     let (service, port) = found?;
+    log_service(log, service.map(|it| &it.service), port.port);
     let hello = start.client_hello();
     let server_name = hello.server_name().map(Box::from);
     let is_blocked = || service.is_some_and(|it| shared.service_gate.is_blocked(&it.service));
@@ -358,6 +370,13 @@ async fn handshake_and_admit(
     let windows = FlowControlWindows::for_round_trip(began.elapsed());
     let session = stream.get_ref().1;
     let caller = identity::peer_spiffe_id(session)?;
+    log.update(|record| {
+        let bundle = caller
+            .as_ref()
+            .and_then(|id| shared.identity.bundle(&id.trust_domain()));
+        record.source_region = bundle.map(|bundle| bundle.region().clone());
+        record.caller = caller.as_ref().map(ToString::to_string);
+    });
     shared.authorizer.wait_for_policies().await;
     // The handshake may have begun before the first policies arrived.
     if session.protocol_version() != Some(rustls::ProtocolVersion::TLSv1_3) && requires_tls13() {

@@ -10,6 +10,7 @@ use mesh::{
         close::reset_after_delivery,
         listen::{ConnectionSlot, reset_on_close},
     },
+    telemetry::ConnectionLog,
 };
 use tokio::net::TcpStream;
 use tracing::{debug, info};
@@ -76,9 +77,12 @@ pub(super) async fn serve_plaintext_connection(
     stream: TcpStream,
     to: SocketAddr,
     mut slot: ConnectionSlot,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
     let served = find_captured_port(shared, to);
+    let number = served.as_ref().map_or(to.port(), |(_, port)| port.port);
+    connection::log_service(log, served.as_ref().map(|(it, _)| &it.service), number);
     if served.as_ref().is_some_and(|(service, _)| service.allow.is_some()) {
         return Err(AdmissionError::Anonymous.into());
     }
@@ -109,7 +113,7 @@ pub(super) async fn serve_plaintext_connection(
             Some((service, _)) if port.protocol.is_http() => {
                 serve_plaintext_http(local, stream, origin, port, service).await
             }
-            served => relay_plaintext(shared, stream, &origin, served.map(|(service, _)| service)).await,
+            served => relay_plaintext(shared, stream, &origin, served.map(|(service, _)| service), log).await,
         }
     };
     // Eviction takes the oldest connection of the busiest source, so that no source can crowd out the others.
@@ -172,6 +176,7 @@ async fn relay_plaintext(
     stream: TcpStream,
     origin: &ConnectionAttributes,
     service: Option<InboundService>,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     if let Err(because) = shared.authorizer.authorize_connection(origin).await {
         reset_on_close(&stream);
@@ -190,7 +195,7 @@ async fn relay_plaintext(
         load.add_plaintext(1);
     }
     tokio::select! {
-        ended = relay_streams(stream, upstream, shared.settings.tunnel_idle, &edge.flow) => debug!(?ended, "connection from outside the mesh ended"),
+        ended = relay_streams(stream, upstream, shared.settings.tunnel_idle, &edge.flow, log) => debug!(?ended, "connection from outside the mesh ended"),
         because = shared.authorizer.wait_until_revoked(origin, None) => info!(from = ?origin.from, %because, "connection closed"),
     }
     Ok(())

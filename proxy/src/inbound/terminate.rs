@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::{model::ServiceName, net::close::reset_after_delivery, rules::SidecarListener};
+use mesh::{model::ServiceName, net::close::reset_after_delivery, rules::SidecarListener, telemetry::ConnectionLog};
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::{debug, info};
@@ -11,7 +11,7 @@ use super::{
     InboundState, InboundWorker,
     access::ConnectionAttributes,
     admit::AdmissionError,
-    connection::{InboundConnectionError, detect_and_serve_http, wait_until_retired},
+    connection::{InboundConnectionError, detect_and_serve_http, log_service, wait_until_retired},
     default_endpoint::{find_endpoint, find_listener, wait_until_outdated},
     deliver::InboundHandler,
     pod_port::find_declared_port,
@@ -35,6 +35,7 @@ pub(super) async fn serve_captured(
     local: &Arc<InboundWorker>,
     stream: TcpStream,
     to: SocketAddr,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let service_port = find_declared_port(&local.shared.served.load(), to.port()).map_or(to.port(), |(_, it)| it.port);
     let origin = ConnectionAttributes {
@@ -46,7 +47,7 @@ pub(super) async fn serve_captured(
         server_name: None,
         ingress: None,
     };
-    Box::pin(serve_tls(local, stream, origin)).await
+    Box::pin(serve_tls(local, stream, origin, log)).await
 }
 
 /// Serves an application in the mesh, whose own TLS arrives inside its proxy's tunnel.
@@ -55,6 +56,7 @@ pub(super) async fn serve_tunneled(
     mut stream: TlsStream<ReadAheadSocket>,
     mut origin: ConnectionAttributes,
     service: Option<&ServiceName>,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
     let called = service.filter(|_| is_called_by_name(shared, &stream));
@@ -73,7 +75,7 @@ pub(super) async fn serve_tunneled(
     (origin.caller, origin.is_foreign) = (None, false);
     tokio::select! {
         () = shared.service_gate.wait_until_inactive(called) => Err(InboundConnectionError::Blocked),
-        served = Box::pin(serve_tls(local, stream, origin)) => served,
+        served = Box::pin(serve_tls(local, stream, origin, log)) => served,
     }
 }
 
@@ -91,6 +93,7 @@ async fn serve_tls(
     local: &Arc<InboundWorker>,
     io: impl RelayStream,
     mut origin: ConnectionAttributes,
+    log: &ConnectionLog,
 ) -> Result<(), InboundConnectionError> {
     let (shared, to) = (&*local.shared, origin.to);
     let closed = move |reason: &str| AdmissionError::ListenerClosed(to.port(), reason.to_owned());
@@ -100,6 +103,7 @@ async fn serve_tls(
     let endpoint = find_endpoint(shared, &listener, to)
         .ok_or_else(|| closed("its defaultEndpoint must be the port of a service without `allow`"))?;
     let service = find_service(shared, &listener)?;
+    log_service(log, service.as_ref(), origin.service_port);
     let handshake = Box::pin(async {
         let mut config = shared.tls_files.load(&settings).await.map_err(|error| closed(&error))?;
         if endpoint.protocol.is_http() {
@@ -133,7 +137,7 @@ async fn serve_tls(
         let upstream = upstream.map_err(InboundConnectionError::Application)?;
         let (client, idle) = (tokio::io::join(read, write), shared.settings.tunnel_idle);
         tokio::select! {
-            ended = Box::pin(relay_streams(client, upstream, idle, &edge.flow)) => {
+            ended = Box::pin(relay_streams(client, upstream, idle, &edge.flow, log)) => {
                 debug!(?ended, "TLS connection ended");
                 ended.is_err()
             }

@@ -8,6 +8,7 @@ use mesh::{
     identity::SpiffeId,
     model::{Protocol, ServiceName},
     route::outcome::{AttemptOutcome, RequestKind},
+    telemetry::{ConnectionEnd, ConnectionLog},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -50,6 +51,7 @@ pub(crate) struct TunnelClient<'a> {
     pub(crate) caller: &'a SpiffeId,
     pub(crate) from: Option<IpAddr>,
     pub(crate) counters: &'a TcpTrafficCounters,
+    pub(crate) log: &'a ConnectionLog,
 }
 
 /// What an admitted client asks for.
@@ -60,6 +62,7 @@ pub(super) struct TunnelRequest<'a> {
     pub(super) origin: &'a ConnectionAttributes,
     /// Without one, the connection passes no gate.
     pub(super) fallback: Option<Fallback>,
+    pub(super) log: &'a ConnectionLog,
 }
 
 /// What serves an authorized connection.
@@ -105,6 +108,7 @@ pub(super) async fn serve_tunnel(
     if let TunnelBackend::Application(application, _) = &backend {
         // The client may be gone before the relay starts.
         begin_relay(Some(application));
+        request.log.set_end(ConnectionEnd::Broken);
     }
     let relayed = async {
         if stream.has_status() {
@@ -114,12 +118,17 @@ pub(super) async fn serve_tunnel(
         match backend {
             TunnelBackend::Application(application, permit) => {
                 let admitted = permit.map(|permit| (permit, stream.watch_first_response(TunnelEnd::Server)));
-                let relay = relay_streams(stream, application, settings.tunnel_idle, counters);
+                let relay = relay_streams(stream, application, settings.tunnel_idle, counters, request.log);
                 tokio::join!(relay, hold_until_response(admitted)).0.map(Some)
             }
             TunnelBackend::Builtin(service) => {
-                let from = origin.from;
-                service.serve(stream, TunnelClient { caller, from, counters }).await;
+                let client = TunnelClient {
+                    caller,
+                    from: origin.from,
+                    counters,
+                    log: request.log,
+                };
+                service.serve(stream, client).await;
                 Ok(None)
             }
         }
@@ -169,6 +178,7 @@ async fn connect_application<'a>(
         service,
         origin,
         fallback,
+        ..
     } = request;
     let authorized = shared.authorizer.authorize_connection(origin).await;
     // The proxy of another endpoint must learn of a block, although it may not call the service.

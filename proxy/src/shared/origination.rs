@@ -12,6 +12,7 @@ use std::{
 use mesh::{
     net::dial::DialError,
     runtime::{ExitPolicy, TaskSupervisor},
+    telemetry::UNLOGGED,
 };
 use tokio::net::{TcpListener, TcpStream};
 use tracing::debug;
@@ -70,7 +71,7 @@ impl TlsOriginator {
         let (idle, tasks) = (self.idle, &self.tasks);
         tasks.spawn_until_shutdown("shared-tls", ExitPolicy::Ignore, async move {
             // The inbound proxy counts the traffic.
-            let ended = relay_streams(far, tls, idle, &TcpTrafficCounters::default()).await;
+            let ended = relay_streams(far, tls, idle, &TcpTrafficCounters::default(), &UNLOGGED).await;
             debug!(?ended, %to, "TLS connection ended");
         });
         Ok(near)

@@ -6,9 +6,10 @@ use mesh::{
     identity::SpiffeId,
     model::{Endpoint, Protocol, RegionId, WorkloadId},
     rules::personal_data,
+    telemetry::otlp::OtlpAttributes,
 };
 
-use super::{TelemetryConfig, otlp::OtlpAttributes};
+use super::TelemetryConfig;
 
 /// Pod label that holds the name of the owning Deployment. Policies and Services never select on it.
 pub(crate) const DEPLOYMENT_LABEL: &str = "isthmus.dev/deployment";

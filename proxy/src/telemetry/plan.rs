@@ -2,17 +2,12 @@
 //! fallback.
 
 use http::{HeaderValue, Uri};
-use mesh::rules::telemetry::{AccessLogFilter, ReporterSide, TelemetrySpec};
+use mesh::{
+    rules::telemetry::{AccessLogFilter, ReporterSide, TelemetrySpec},
+    telemetry::CollectorProtocol,
+};
 
-use super::{outcome::RequestOutcome, zipkin};
-
-/// How spans are sent to a collector.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CollectorProtocol {
-    OtlpGrpc,
-    OtlpHttp,
-    Zipkin,
-}
+use super::outcome::RequestOutcome;
 
 /// An immutable snapshot of the tracing, logging and metrics settings.
 #[derive(Clone, Debug, Default)]
@@ -43,11 +38,9 @@ impl TelemetryPolicy {
     /// The collector's protocol, which its URL selects unless the environment names Zipkin.
     pub(super) fn collector_protocol(&self) -> Option<CollectorProtocol> {
         let uri = self.collector()?;
-        Some(match uri.path() {
-            path if self.is_zipkin || path.ends_with(zipkin::SPANS_PATH) => CollectorProtocol::Zipkin,
-            "/" if uri.port_u16() == Some(zipkin::PORT) => CollectorProtocol::Zipkin,
-            "/" => CollectorProtocol::OtlpGrpc,
-            _ => CollectorProtocol::OtlpHttp,
+        Some(match self.is_zipkin {
+            true => CollectorProtocol::Zipkin,
+            false => CollectorProtocol::for_spans(uri),
         })
     }
 
@@ -59,8 +52,16 @@ impl TelemetryPolicy {
     /// the mesh, the choice is random.
     pub(super) fn should_sample(&self, side: ReporterSide, id: Option<&HeaderValue>) -> bool {
         let draw = id.map_or_else(|| fastrand::u64(..), |id| stable_hash(id.as_bytes()));
-        let percent = self.objects.side(side).sampling.unwrap_or(self.sampling);
-        ((draw % 1_000_000) as f64) < percent * 10_000.0
+        ((draw % 1_000_000) as f64) < self.sampling_percent(side) * 10_000.0
+    }
+
+    pub(super) fn sampling_percent(&self, side: ReporterSide) -> f64 {
+        self.objects.side(side).sampling.unwrap_or(self.sampling)
+    }
+
+    pub(super) fn log_filter(&self, side: ReporterSide) -> AccessLogFilter {
+        let filter = self.log_override.or(self.objects.side(side).logged);
+        filter.unwrap_or(self.logged)
     }
 
     /// Whether to write an access log line for a request with this outcome.
@@ -72,8 +73,7 @@ impl TelemetryPolicy {
     ) -> bool {
         let is_from = |least| outcome.code == 0 || outcome.code >= least;
         let has_failed = || is_from(500) || outcome.grpc.is_some_and(|status| status > 1) || outcome.flags == "UC";
-        let filter = self.log_override.or(self.objects.side(side).logged);
-        match filter.unwrap_or(self.logged) {
+        match self.log_filter(side) {
             AccessLogFilter::Off => false,
             AccessLogFilter::Errors => has_failed(),
             AccessLogFilter::Sampled => has_failed() || is_sampled(),
@@ -84,7 +84,7 @@ impl TelemetryPolicy {
 }
 
 /// A hash that is stable across versions and machines, which fast hash libraries do not guarantee.
-fn stable_hash(id: &[u8]) -> u64 {
+pub(super) fn stable_hash(id: &[u8]) -> u64 {
     let (words, rest) = id.as_chunks();
     let rest = rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte));
     let words = words.iter().copied().map(u64::from_le_bytes).chain([rest]);

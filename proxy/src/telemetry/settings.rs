@@ -2,20 +2,15 @@
 
 use std::path::PathBuf;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use http::{HeaderMap, Uri};
 use mesh::{
     ops::ConfigSection,
-    rules::{
-        access::percent_decode,
-        telemetry::{AccessLogFilter, parse_collector_uri},
-    },
+    rules::telemetry::{AccessLogFilter, parse_collector_uri},
+    telemetry::{EnvLookup, parse_headers, parse_key_values},
 };
 
 /// The default of `OTEL_EXPORTER_ZIPKIN_ENDPOINT` in the OpenTelemetry specification.
 const ZIPKIN_ENDPOINT_DEFAULT: &str = "http://localhost:9411/api/v2/spans";
-
-/// Looks up an environment variable.
-pub(super) type EnvLookup = fn(&str) -> Option<String>;
 
 /// The `[telemetry]` table, plus the standard `OTEL_*` variables.
 #[derive(Clone, Debug)]
@@ -127,26 +122,10 @@ impl TelemetryConfig {
             return Ok(());
         };
         let address = parse_collector_uri(&text).map_err(|error| format!("OTEL_EXPORTER_OTLP_ENDPOINT: {error}"))?;
-        let header = |(name, value): (String, String)| {
-            let mut value = HeaderValue::try_from(value).ok()?;
-            value.set_sensitive(true);
-            Some((HeaderName::try_from(name).ok()?, value))
-        };
-        let headers: Option<_> = parse_key_values(exporter("HEADERS")).into_iter().map(header).collect();
-        self.headers = headers.ok_or("OTEL_EXPORTER_OTLP_HEADERS is not of the form name=value,name=value")?;
+        self.headers = parse_headers(exporter("HEADERS"))?;
         self.traces = Some(address);
         Ok(())
     }
-}
-
-/// Parses comma-separated, percent-encoded pairs such as `a=b,c=d%20e`.
-fn parse_key_values(text: Option<String>) -> Vec<(String, String)> {
-    let text_of = |escaped| String::from_utf8_lossy(&percent_decode(escaped, |_| true)).into_owned();
-    let pairs = text.iter().flat_map(|text| text.split(','));
-    let pairs = pairs.filter_map(|pair| pair.split_once('='));
-    pairs
-        .map(|(key, value)| (key.trim().to_owned(), text_of(value.trim())))
-        .collect()
 }
 
 /// Converts an OpenTelemetry sampler name to a percentage. The `parentbased_` prefix is ignored, because a parent

@@ -43,7 +43,7 @@ const QUEUE_MAX: usize = 64;
 /// Minimum interval between reports to the registry.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Requests that take longer than this are retained as slow.
-const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
+pub(super) const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The request-path side of taps: filters requests and queues them for the `TapReporter`.
 pub(super) struct TapRecorder {

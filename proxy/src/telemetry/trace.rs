@@ -4,33 +4,88 @@
 //!
 //! The attempts of one request are siblings. If the client has no span, the first retry creates a common parent for
 //! them.
+//!
+//! An unsampled request that fails or is slow gets one *late* span when it ends.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use http::{HeaderMap, Method, StatusCode};
-use mesh::{model::Endpoint, rules::telemetry::SpanTagSource, runtime::clock};
+use mesh::{
+    model::Endpoint,
+    net::service_dialer::ServiceDialer,
+    ops::MetricsRegistry,
+    quota::GcraLimiter,
+    rules::telemetry::SpanTagSource,
+    runtime::{TaskSupervisor, clock},
+    telemetry::{
+        BatchExporter, CollectorProtocol, EnvLookup, TelemetryBuffer, TelemetrySignal,
+        otlp::{OtlpAttributes, OtlpSpan, OtlpSpanKind},
+    },
+    traffic::Reason,
+};
+use metrics::Counter;
 use tokio::time::Instant;
 
 use super::{
-    CompletedRequest, ReporterSide, RequestDetails,
+    CompletedRequest, ReporterSide, RequestDetails, TelemetryConfig,
     context::TraceContext,
-    otlp::{OtlpAttributes, OtlpSpan, OtlpSpanKind},
     outcome::RequestOutcome,
-    plan::{CollectorProtocol, TelemetryPolicy},
-    settings::EnvLookup,
-    spool::TelemetryBuffer,
+    plan::{TelemetryPolicy, stable_hash},
 };
-use crate::http::headers::get_header_str;
+use crate::http::headers::{REQUEST_ID, get_header_str};
+
+/// The limit of late spans: enough for examples, and few enough that an outage does not flood the collector.
+const LATE_PER_SECOND: f64 = 5.0;
+const LATE_BURST: f64 = 20.0;
 
 /// Makes sampling decisions and queues finished spans for export.
 pub(super) struct RequestTracer {
-    pub(super) spans: Arc<TelemetryBuffer>,
-    pub(super) variable: EnvLookup,
+    spans: Arc<TelemetryBuffer>,
+    variable: EnvLookup,
     /// This proxy's region, used for span tags that read the `CLUSTER_NAME` environment variable when it is unset.
-    pub(super) region: String,
+    region: String,
+    /// For slow and for failed requests, so that streams do not crowd out failures.
+    late: [GcraLimiter; 2],
+    late_skipped: Counter,
+    since: Instant,
 }
 
 impl RequestTracer {
+    pub(super) fn new(
+        plan: Arc<ArcSwap<TelemetryPolicy>>,
+        settings: &TelemetryConfig,
+        region: String,
+        resource: OtlpAttributes,
+        dialer: ServiceDialer,
+        metrics: &MetricsRegistry,
+        tasks: &TaskSupervisor,
+    ) -> Self {
+        let exporter = BatchExporter {
+            signal: TelemetrySignal::SPANS,
+            collector: Box::new(move || {
+                let plan = plan.load();
+                plan.collector().cloned().zip(plan.collector_protocol())
+            }),
+            headers: settings.headers.clone(),
+            roots: settings.roots.clone(),
+            resource,
+            dialer,
+            tasks: tasks.clone(),
+            stop: tasks.shutdown().clone(),
+        };
+        let lost = "spans lost because the collector is slow or unreachable, or rejected them";
+        let skipped = "unsampled failed or slow requests that got no span because of the rate limit";
+        Self {
+            spans: exporter.spawn(metrics.counter("isthmus_spans_lost_total", lost, &[])),
+            variable: settings.variable,
+            region,
+            late: std::array::from_fn(|_| GcraLimiter::new(LATE_PER_SECOND, LATE_BURST)),
+            late_skipped: metrics.counter("isthmus_spans_skipped_total", skipped, &[]),
+            since: clock::now(),
+        }
+    }
+
     /// Starts a trace for a request, if it is sampled.
     pub(super) fn start_trace(
         self: &Arc<Self>,
@@ -55,28 +110,72 @@ impl RequestTracer {
             || trace_headers.and_then(TraceContext::sampling_decision),
             |caller| caller.is_sampled,
         );
-        decided.unwrap_or_else(|| plan.should_sample(side, id)).then(|| {
-            let mut tags = OtlpAttributes::for_span();
-            for (key, tag) in plan.objects.side(side).tags.iter().flatten() {
-                if let Some(value) = self.resolve_tag(tag, headers) {
-                    tags.add_string(key, &value);
-                }
+        let is_sampled = decided.unwrap_or_else(|| plan.should_sample(side, id));
+        is_sampled.then(|| self.build_trace(plan, headers, side, caller))
+    }
+
+    /// Starts the late span of a request that has failed, or else was slow.
+    #[cold]
+    pub(super) fn start_late_trace(
+        self: &Arc<Self>,
+        plan: &TelemetryPolicy,
+        request: &CompletedRequest<'_>,
+        has_failed: bool,
+    ) -> Option<Box<RequestTrace>> {
+        let (side, headers, began) = (request.side, &request.head.headers, request.began.at);
+        if request.is_tunnel || !plan.should_export_spans(side) || plan.sampling_percent(side) <= 0.0 {
+            return None;
+        }
+        let caller = TraceContext::extract(headers);
+        // A decision without a trace is no result of sampling: the client opts out, as health checks do.
+        if caller.is_none() && TraceContext::sampling_decision(headers) == Some(false) {
+            return None;
+        }
+        if self.late[usize::from(has_failed)].admit(self.since.elapsed()).is_err() {
+            self.late_skipped.increment(1);
+            return None;
+        }
+        let mut late = self.build_trace(plan, headers, side, caller);
+        if let (None, Some(id)) = (caller, get_header_str(headers, REQUEST_ID)) {
+            // Every proxy derives the same trace ID.
+            let uuid = u128::from_str_radix(&id.replace('-', ""), 16);
+            late.trace = uuid.unwrap_or_else(|_| stable_hash(id.as_bytes()).into()).max(1);
+        }
+        late.clocks = (began, late.clocks.1.saturating_sub(late.clocks.0 - began));
+        (late.open, late.is_late) = (Some((fastrand::u64(1..), began)), true);
+        let reason = if has_failed { "failed" } else { "slow" };
+        late.tags.add_string("isthmus.sampled_because", reason);
+        Some(late)
+    }
+
+    fn build_trace(
+        self: &Arc<Self>,
+        plan: &TelemetryPolicy,
+        headers: &HeaderMap,
+        side: ReporterSide,
+        caller: Option<TraceContext>,
+    ) -> Box<RequestTrace> {
+        let mut tags = OtlpAttributes::for_span();
+        for (key, tag) in plan.objects.side(side).tags.iter().flatten() {
+            if let Some(value) = self.resolve_tag(tag, headers) {
+                tags.add_string(key, &value);
             }
-            Box::new(RequestTrace {
-                tracer: Arc::clone(self),
-                side,
-                trace: caller.map_or_else(|| fastrand::u128(1..), |caller| caller.trace),
-                parent: caller.map(|caller| caller.span),
-                root_started: None,
-                clocks: (clock::now(), Duration::from_micros(clock::wall_clock_micros())),
-                open: None,
-                failed: None,
-                attempts: 0,
-                tags,
-                gateway: None,
-                has_personal_data: false,
-                is_zipkin: plan.collector_protocol() == Some(CollectorProtocol::Zipkin),
-            })
+        }
+        Box::new(RequestTrace {
+            tracer: Arc::clone(self),
+            side,
+            trace: caller.map_or_else(|| fastrand::u128(1..), |caller| caller.trace),
+            parent: caller.map(|caller| caller.span),
+            root_started: None,
+            clocks: (clock::now(), Duration::from_micros(clock::wall_clock_micros())),
+            open: None,
+            failed: None,
+            attempts: 0,
+            tags,
+            gateway: None,
+            has_personal_data: false,
+            is_zipkin: plan.collector_protocol() == Some(CollectorProtocol::Zipkin),
+            is_late: false,
         })
     }
 
@@ -98,7 +197,7 @@ impl RequestTracer {
 pub(crate) struct RequestTrace {
     tracer: Arc<RequestTracer>,
     side: ReporterSide,
-    trace: u128,
+    pub(super) trace: u128,
     parent: Option<u64>,
     /// The start of the generated parent span, if the request was retried and had no parent.
     root_started: Option<Instant>,
@@ -116,6 +215,7 @@ pub(crate) struct RequestTrace {
     gateway: Option<String>,
     pub(crate) has_personal_data: bool,
     is_zipkin: bool,
+    is_late: bool,
 }
 
 /// Adds the attributes that identify the upstream endpoint.
@@ -127,11 +227,6 @@ fn add_peer_attributes(attributes: &mut OtlpAttributes, endpoint: &Endpoint) {
 }
 
 impl RequestTrace {
-    /// The trace ID in hex.
-    pub(super) fn id(&self) -> String {
-        format!("{:032x}", self.trace)
-    }
-
     pub(crate) fn set_rule(&mut self, rule: &str) {
         self.tags.add_string("isthmus.rule", rule);
     }
@@ -243,7 +338,13 @@ impl RequestTrace {
         if let Some(authority) = uri.authority() {
             attributes.add_string("server.address", authority.host());
         }
-        if self.side == ReporterSide::Client {
+        if self.is_late {
+            // No query: requests to hosts outside the mesh get late spans too, and often have keys there.
+            self.attempts = details.attempts.saturating_sub(1) as i64;
+            for (key, text) in [("isthmus.rule", details.rule), ("isthmus.fault", details.last_error)] {
+                text.into_iter().for_each(|text| attributes.add_string(key, text));
+            }
+        } else if self.side == ReporterSide::Client {
             attributes.add_string("url.full", &uri.to_string());
         } else {
             attributes.add_string("url.scheme", "http");
@@ -269,8 +370,11 @@ impl RequestTrace {
         }
         // A 4xx status is an error for a client span, but not for a server span.
         let error_threshold = if self.side == ReporterSide::Client { 400 } else { 500 };
-        let has_failed =
-            outcome.code == 0 || outcome.code >= error_threshold || outcome.grpc.is_some_and(|status| status != 0);
+        let is_broken = |reason| matches!(reason, Reason::BrokenOff | Reason::ApplicationBrokeOff);
+        let has_failed = outcome.code == 0
+            || outcome.code >= error_threshold
+            || outcome.grpc.is_some_and(|status| status != 0)
+            || request.response.reason(request.aborted_by).is_some_and(is_broken);
         if has_failed {
             attributes.add_string("error.type", &outcome.code.to_string());
         }

@@ -17,7 +17,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "mesh/src",
-        "input runtime ops identity net renew subscribe admin consul dns",
+        "input runtime ops identity net telemetry renew subscribe admin consul dns",
     ),
     (
         "registry/src",

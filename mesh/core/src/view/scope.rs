@@ -51,6 +51,7 @@ impl TelemetrySpec {
         let mut sum = Self::default();
         for spec in levels.into_iter().flatten() {
             sum.collector = spec.collector.clone().or(sum.collector);
+            sum.log_collector = spec.log_collector.clone().or(sum.log_collector);
             for side in ReporterSide::BOTH {
                 sum.merge(&[side], spec.side(side));
             }

@@ -15,7 +15,7 @@ use super::{
     handshake::{EstablishedConnection, establish_connection},
     http::{HttpClient, HttpRequestPools},
     limits::ConnectionPermit,
-    metrics::ConnectionRefusal,
+    metrics::{ConnectionRefusal, REFUSAL_REASONS},
 };
 use crate::edge::tcp::{NoRouteError, serve_tcp_connection};
 
@@ -83,7 +83,7 @@ impl PortAcceptor {
             } else if let Err(NoRouteError) =
                 Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream)).await
             {
-                self.record_refusal(peer, ConnectionRefusal::NoRoute);
+                self.record_refusal(connection.client, ConnectionRefusal::NoRoute);
             }
         });
         match trust_loss {
@@ -92,9 +92,11 @@ impl PortAcceptor {
         }
     }
 
-    /// Anybody can cause a refusal, so it is counted, but logged only for debugging.
+    /// Anybody can cause a refusal, so it is counted, but logged only for debugging and in the access log.
     fn record_refusal(&self, peer: SocketAddr, refusal: ConnectionRefusal) {
         debug!(port = self.port, %peer, ?refusal, "connection refused");
         self.context.metrics.record_refusal(refusal);
+        let log = self.context.state.runtime.telemetry.log_outbound(|| Some(peer));
+        log.refuse(REFUSAL_REASONS[refusal as usize], &"");
     }
 }

@@ -25,7 +25,7 @@ pub(super) enum ConnectionRefusal {
 }
 
 /// The `reason` label of each [`ConnectionRefusal`], in the order of its variants.
-const REFUSAL_REASONS: [&str; 9] = [
+pub(super) const REFUSAL_REASONS: [&str; 9] = [
     "connections-max",
     "connections-per-source",
     "untrusted-peer",

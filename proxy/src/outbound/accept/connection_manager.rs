@@ -7,6 +7,7 @@ use http::uri::Authority;
 use mesh::{
     route::RouteEntry,
     runtime::handover::{wait_until_retired, wait_until_unused},
+    telemetry::ConnectionLog,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
@@ -69,14 +70,18 @@ where
     let stop = client.worker.local.shared.accept.clone();
     let mut reader = Http1Reader::new(read);
     if let Some(direct) = &client.direct {
+        let log = client.worker.local.shared.telemetry.log_outbound(|| client.peer);
+        log.update(|record| record.service = direct.authority().to_string());
         match Box::pin(direct.select_http_or_relay(&client.worker.local, &client.worker.egress, &mut reader)).await {
             Ok(HttpOrRelayMode::Http) => {}
-            Ok(HttpOrRelayMode::Rule(entry)) => return Box::pin(relay_by_rule(&client, &entry, reader, writer)).await,
+            Ok(HttpOrRelayMode::Rule(entry)) => {
+                return Box::pin(relay_by_rule(&client, &entry, reader, writer, &log)).await;
+            }
             Ok(HttpOrRelayMode::Relay(connection)) => {
-                return Box::pin(connection.relay(&client.worker.local.shared, reader, writer)).await;
+                return Box::pin(connection.relay(&client.worker.local.shared, reader, writer, &log)).await;
             }
             Err(refusal) => {
-                tcp_proxy::log_refusal(&client.worker.local, &refusal);
+                tcp_proxy::log_refusal(&client.worker.local, &refusal, &log);
                 return ResponseOutcome::Aborted;
             }
         }
@@ -113,6 +118,7 @@ async fn relay_by_rule(
     entry: &RouteEntry,
     reader: Http1Reader<impl AsyncRead + Unpin + Send>,
     mut writer: Http1Writer<impl AsyncWrite + Unpin + Send>,
+    log: &ConnectionLog,
 ) -> ResponseOutcome {
     let (Some(DirectDestination::Host(host, _)), false) = (&client.direct, reader.was_reset()) else {
         return ResponseOutcome::Aborted;
@@ -134,11 +140,11 @@ async fn relay_by_rule(
         if matches!(backend, ConnectionBackend::Service(_)) {
             local.shared.charge_tenant()?;
         }
-        tcp_proxy::relay_to_backend(dispatcher, &mut reader.join_with_writer(writer.io_mut()), &backend).await
+        tcp_proxy::relay_to_backend(dispatcher, &mut reader.join_with_writer(writer.io_mut()), &backend, log).await
     };
     if relayed
         .await
-        .inspect_err(|refusal| tcp_proxy::log_refusal(local, refusal))
+        .inspect_err(|refusal| tcp_proxy::log_refusal(local, refusal, log))
         != Ok(true)
     {
         return ResponseOutcome::Aborted;

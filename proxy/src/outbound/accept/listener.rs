@@ -3,9 +3,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::net::{
-    close::reset_after_delivery,
-    listen::{BoundedAcceptor, original_destination, reset_on_close},
+use mesh::{
+    net::{
+        close::reset_after_delivery,
+        listen::{BoundedAcceptor, original_destination, reset_on_close},
+    },
+    telemetry::ConnectionLog,
 };
 use tokio::net::TcpStream;
 use tracing::warn;
@@ -76,6 +79,11 @@ pub(crate) async fn serve_outbound_connection(
     upstream: Option<Arc<str>>,
     captured: Option<SocketAddr>,
 ) {
+    let log = worker.local.shared.telemetry.log_outbound(|| stream.peer_addr().ok());
+    log.update(|record| {
+        let address = || captured.map(|to| to.to_string()).unwrap_or_default();
+        record.service = upstream.as_deref().map_or_else(address, str::to_owned);
+    });
     let destination = match (upstream, captured) {
         (Some(authority), _) => destination::resolve_upstream(&worker, authority).await,
         (None, Some(to)) if worker.egress.passing.is_own_connection(&stream, to) => {
@@ -86,9 +94,9 @@ pub(crate) async fn serve_outbound_connection(
         (None, None) => Ok(ConnectionDestination::PerRequest),
     };
     let (upstream, direct) = match destination {
-        Err(refusal) => return tcp_proxy::refuse_connection(&worker.local, &stream, &refusal),
+        Err(refusal) => return tcp_proxy::refuse_connection(&worker.local, &stream, &refusal, &log),
         Ok(ConnectionDestination::PerRequest) => (None, None),
-        Ok(ConnectionDestination::Connected(pod)) => return Box::pin(relay_to_pod(&worker, stream, *pod)).await,
+        Ok(ConnectionDestination::Connected(pod)) => return Box::pin(relay_to_pod(&worker, stream, *pod, &log)).await,
         Ok(ConnectionDestination::Direct(direct)) => (Some(direct.authority()), Some(direct)),
         // Traffic to an HTTP port is parsed as HTTP: raw bytes could forge the caller identity headers.
         Ok(ConnectionDestination::Service(authority, slot)) if slot.load().target.protocol.is_http() => {
@@ -96,9 +104,10 @@ pub(crate) async fn serve_outbound_connection(
         }
         Ok(ConnectionDestination::Service(_, slot)) => {
             slot.record_request();
-            return tcp_proxy::serve_tcp(worker.dispatcher(), stream, slot.load()).await;
+            return tcp_proxy::serve_tcp(worker.dispatcher(), stream, slot.load(), &log).await;
         }
     };
+    drop(log);
     let ends = (stream.peer_addr(), stream.local_addr());
     let is_local = matches!(ends, (Ok(peer), Ok(own)) if peer.ip() == own.ip());
     let peer = ends.0.ok();
@@ -117,10 +126,15 @@ pub(crate) async fn serve_outbound_connection(
     }
 }
 
-async fn relay_to_pod(worker: &OutboundListenerWorker, mut stream: TcpStream, pod: DirectConnection) {
+async fn relay_to_pod(
+    worker: &OutboundListenerWorker,
+    mut stream: TcpStream,
+    pod: DirectConnection,
+    log: &ConnectionLog,
+) {
     let (read, write) = stream.split();
     let (reader, writer) = (Http1Reader::new(read), Http1Writer::for_socket(write));
-    if pod.relay(&worker.local.shared, reader, writer).await == ResponseOutcome::Aborted {
+    if pod.relay(&worker.local.shared, reader, writer, log).await == ResponseOutcome::Aborted {
         reset_after_delivery(&stream).await;
     }
 }

@@ -11,6 +11,7 @@ use mesh::{
     net::service_dialer::{ByteStream, ClientProtocol, MeshConnector},
     route::RouteTarget,
     runtime::ExitPolicy,
+    telemetry::UNLOGGED,
 };
 
 use crate::{
@@ -58,10 +59,12 @@ impl MeshConnector for OwnClientConnector {
                     let target = route.target.clone();
                     drop(route);
                     Box::pin(Arc::new(OwnRequestHandler { local, target }).serve(stream)).await;
-                } else if let Err(refusal) =
-                    Box::pin(tcp_proxy::connect_and_relay(&local.shared, &mut stream, &route)).await
-                {
-                    tcp_proxy::log_refusal(&local, &refusal);
+                } else {
+                    let shared = &local.shared;
+                    let relayed = Box::pin(tcp_proxy::connect_and_relay(shared, &mut stream, &route, &UNLOGGED));
+                    if let Err(refusal) = relayed.await {
+                        tcp_proxy::log_refusal(&local, &refusal, &UNLOGGED);
+                    }
                 }
             });
             Some(Box::new(client) as Box<dyn ByteStream>)

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesh::{net::listen::reset_on_close, route::RouteDecision};
+use mesh::{net::listen::reset_on_close, route::RouteDecision, telemetry::ConnectionLog, traffic::Reason};
 use tokio::{io::ReadBuf, net::TcpStream};
 use tracing::{debug, info, warn};
 
@@ -19,7 +19,7 @@ use crate::{
         relay::{RelayStream, begin_relay, relay_streams},
     },
     outbound::{
-        egress::connection::DirectConnection,
+        egress::connection::{DirectConnection, format_authority},
         inspector,
         local_reply::{OutboundError, OutboundRequestError},
         policy::retry::RetryState,
@@ -38,18 +38,24 @@ use crate::{
 const REFUSAL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Relays a TCP connection from an upstream's listener or from capture.
-pub(crate) async fn serve_tcp(dispatcher: Dispatcher<'_>, mut client: TcpStream, route: Arc<OutboundRoute>) {
+pub(crate) async fn serve_tcp(
+    dispatcher: Dispatcher<'_>,
+    mut client: TcpStream,
+    route: Arc<OutboundRoute>,
+    log: &ConnectionLog,
+) {
+    log.update(|record| record.service.clone_from(&route.label));
     let local = dispatcher.local;
     let routed = match local.shared.charge_tenant() {
         Ok(()) => route_connection(local, &client, &route).await,
         Err(refusal) => Err(refusal),
     };
     let relayed = match routed.inspect_err(|refusal| record_refusal(&route, refusal)) {
-        Ok(backend) => relay_to_backend(dispatcher, &mut client, &backend).await,
+        Ok(backend) => relay_to_backend(dispatcher, &mut client, &backend, log).await,
         Err(refusal) => Err(refusal),
     };
     if let Err(refusal) = relayed {
-        refuse_connection(local, &client, &refusal);
+        refuse_connection(local, &client, &refusal, log);
     }
 }
 
@@ -59,21 +65,23 @@ pub(crate) async fn relay_to_backend(
     dispatcher: Dispatcher<'_>,
     client: &mut impl RelayStream,
     backend: &ConnectionBackend<'_>,
+    log: &ConnectionLog,
 ) -> Result<bool, OutboundError> {
     let shared = &dispatcher.local.shared;
     match backend {
         ConnectionBackend::Service(route) => {
             let route = replace_if_down(dispatcher.local, Arc::clone(route)).await;
-            connect_and_relay(shared, client, &route).await
+            connect_and_relay(shared, client, &route, log).await
         }
         ConnectionBackend::External(entry, to) => {
+            log.update(|record| record.service = format_authority(&to.host, to.port));
             let DirectConnection {
                 io,
                 flow,
                 guard: _guard,
             } = Box::pin(dispatcher.connect_external(entry, to)).await?;
             let idle = shared.settings.load().tunnel_idle;
-            Ok(Box::pin(relay_streams(client, io, idle, &flow)).await.is_ok())
+            Ok(Box::pin(relay_streams(client, io, idle, &flow, log)).await.is_ok())
         }
     }
 }
@@ -116,20 +124,28 @@ pub(crate) async fn connect_and_relay(
     shared: &OutboundState,
     client: &mut impl RelayStream,
     route: &OutboundRoute,
+    log: &ConnectionLog,
 ) -> Result<bool, OutboundError> {
     begin_relay(client.socket());
+    log.update(|record| (record.service, record.has_personal_data) = (route.label.clone(), route.has_personal_data));
     let mut attempts = RetryState::default();
     let mut connector =
         TunnelConnector::new(shared, route, &mut attempts).inspect_err(|full| record_refusal(route, full))?;
     let dialed = connector.dial_next().await;
+    connector.log_attempts(log);
     let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
-    let Some(mut tunnel) = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await? else {
+    let Some(mut tunnel) = (connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await)
+        .inspect_err(|_| connector.log_attempts(log))?
+    else {
+        log.refuse(Reason::ClientLeft.code(), &"");
         return Ok(false);
     };
+    connector.log_attempts(log);
+    log.add_bytes(tunnel.early_bytes as u64, 0);
     let record = connector.record_when_answered(&mut tunnel);
     let (flow, idle) = (&tunnel.endpoint.edge.flow, shared.settings.load().tunnel_idle);
     flow.received.fetch_add(tunnel.early_bytes as u64, Ordering::Relaxed);
-    let relay = Box::pin(relay_streams(&mut *client, tunnel.stream, idle, flow));
+    let relay = Box::pin(relay_streams(&mut *client, tunnel.stream, idle, flow, log));
     let ended = route.lifetimes.observe(relay, record).await;
     debug!(?ended, target = route.label, "tunnel ended");
     Ok(ended.is_ok())
@@ -171,14 +187,20 @@ async fn route_connection<'a>(
 }
 
 /// Logs the reason and resets the connection, since an opaque protocol has no way to carry an error.
-pub(crate) fn refuse_connection(local: &OutboundWorker, client: &TcpStream, refusal: &OutboundError) {
-    log_refusal(local, refusal);
+pub(crate) fn refuse_connection(
+    local: &OutboundWorker,
+    client: &TcpStream,
+    refusal: &OutboundError,
+    log: &ConnectionLog,
+) {
+    log_refusal(local, refusal, log);
     reset_on_close(client);
 }
 
 /// Counts and logs a refused connection. The application sees only a reset, so this is a warning, unless there has just
 /// been one.
-pub(crate) fn log_refusal(local: &OutboundWorker, refusal: &OutboundError) {
+pub(crate) fn log_refusal(local: &OutboundWorker, refusal: &OutboundError, log: &ConnectionLog) {
+    log.refuse(refusal.reason().code(), refusal);
     let (_, reason) = local.shared.build_local_reply(refusal, false);
     let now = local.shared.health.started.elapsed();
     let mut warned_at = local.shared.refusal_warned_at.lock();

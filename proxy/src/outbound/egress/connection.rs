@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh::route::RouteEntry;
+use mesh::{route::RouteEntry, telemetry::ConnectionLog};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tracing::debug;
 
@@ -57,6 +57,7 @@ impl DirectConnection {
         shared: &OutboundState,
         reader: Http1Reader<impl AsyncRead + Unpin + Send>,
         mut writer: Http1Writer<impl AsyncWrite + Unpin + Send>,
+        log: &ConnectionLog,
     ) -> ResponseOutcome {
         if reader.was_reset() {
             begin_relay(self.io.socket());
@@ -64,7 +65,7 @@ impl DirectConnection {
         }
         writer.start_tunnel();
         let idle = shared.settings.load().tunnel_idle;
-        let ended = relay_streams(reader.join_with_writer(writer.io_mut()), self.io, idle, &self.flow).await;
+        let ended = relay_streams(reader.join_with_writer(writer.io_mut()), self.io, idle, &self.flow, log).await;
         drop(self.guard);
         debug!(?ended, "direct connection ended");
         if ended.is_err() {

@@ -452,3 +452,29 @@ async fn collector_url_with_path_uses_otlp_http() {
     }
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsampled_failure_gets_a_span_under_its_trace_id() {
+    let mut world = ProxyTestMesh::new();
+    let (sender, mut spans) = tokio::sync::mpsc::channel(100);
+    let address = start_collector(&world, sender).await;
+    world.telemetry.traces = Some(format!("http://{address}").parse().unwrap());
+    let application = world.start_application("near").await;
+    let _workload = world.start_workload("ep-1", "pay.shop", "eu", application);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    for (trace, host) in [(1, "pay.shop"), (2, "grpc.shop")] {
+        let parent = format!("traceparent: 00-{trace:032x}-00f067aa0ba902b7-00");
+        let get = format!("GET /?key=secret HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{parent}\r\n\r\n");
+        send_raw_request(caller.address(), &get).await;
+    }
+    // On a busy machine, the first request has spans for being slow.
+    let span = loop {
+        let span = receive_spans(&mut spans, 1).await.remove(0);
+        if span.status.is_some() {
+            break span;
+        }
+    };
+    assert_eq!(span.trace_id, 2_u128.to_be_bytes());
+    assert!(!format!("{span:?}").contains("secret"), "{span:?}");
+    world.tasks.shutdown().trigger();
+}

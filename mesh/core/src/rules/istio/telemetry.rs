@@ -20,6 +20,7 @@ pub use crate::compat::rules_istio_telemetry::*;
 /// Annotation with the trace collector's address. Istio configures providers in its mesh config, which Isthmus does not
 /// have.
 const COLLECTOR_ANNOTATION: &str = "isthmus.dev/collector";
+const LOG_COLLECTOR_ANNOTATION: &str = "isthmus.dev/log-collector";
 /// Where Istio's Zipkin add-on receives spans.
 const ZIPKIN_ADDON: &str = "http://zipkin.istio-system:9411/api/v2/spans";
 /// Where Istio's Jaeger add-on receives OTLP.
@@ -41,10 +42,15 @@ pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &Object
         return None;
     }
     let selector = read_selector(&spec);
-    let collector = object.get("metadata").get("annotations").get(COLLECTOR_ANNOTATION);
+    let annotations = object.get("metadata").get("annotations");
     let mut read = TelemetrySpec {
         selector,
-        collector: read_collector(&collector, metadata),
+        collector: read_collector(&annotations.get(COLLECTOR_ANNOTATION), metadata, parse_collector_uri),
+        log_collector: read_collector(
+            &annotations.get(LOG_COLLECTOR_ANNOTATION),
+            metadata,
+            parse_log_collector_uri,
+        ),
         ..TelemetrySpec::default()
     };
     for item in spec.get("tracing").items() {
@@ -101,14 +107,24 @@ pub fn parse_collector_uri(text: &str) -> Result<Uri, String> {
     })
 }
 
-/// Parses the collector annotation. Only root namespaces may set it, because proxies connect to it regardless of any
+#[doc(hidden)]
+pub fn parse_log_collector_uri(text: &str) -> Result<Uri, String> {
+    let forms = "http://host:4317 (OTLP/gRPC) or http://host:4318/v1/logs (OTLP/HTTP)";
+    parse_collector_uri(text).map_err(|_| format!("{text:?} is not of the form {forms}"))
+}
+
+/// Parses a collector annotation. Only root namespaces may set it, because proxies connect to it regardless of any
 /// EgressPolicy.
-fn read_collector(field: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<Uri> {
+fn read_collector(
+    field: &SpecField<'_>,
+    metadata: &ObjectMetadata,
+    parse: fn(&str) -> Result<Uri, String>,
+) -> Option<Uri> {
     let text = field.text()?;
     if !is_root_namespace(&metadata.namespace) {
         field.reject("applies to the whole region; put it on the Telemetry in isthmus-system");
     }
-    field.ok_or_reject(parse_collector_uri(text))
+    field.ok_or_reject(parse(text))
 }
 
 fn read_reporter_sides(item: &SpecField<'_>) -> &'static [ReporterSide] {

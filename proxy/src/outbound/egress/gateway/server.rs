@@ -81,7 +81,13 @@ impl EgressGatewayService {
             Ok(Err(_)) | Err(_) => return,
         };
         let request = ConnectRequest::parse(&head);
-        let mut log = ConnectionLog {
+        if let Some(ConnectRequest { target, .. }) = &request {
+            client.log.update(|record| {
+                record.service = format_authority(&target.host, target.port);
+                record.server_name.clone_from(&target.server_name);
+            });
+        }
+        let mut log = EgressLogEntry {
             target: request.as_ref().map(|request| &request.target),
             address: None,
             result: "canceled",
@@ -104,6 +110,7 @@ impl EgressGatewayService {
         let DirectConnection { io, guard: _guard, .. } = match connected {
             Ok(connection) => connection,
             Err(error) => {
+                log.client.log.refuse(error.reason().code(), &error);
                 log.error = Some(error.to_string());
                 drop(log);
                 let refuse = async {
@@ -119,7 +126,7 @@ impl EgressGatewayService {
         let idle = self.egress.shared.settings.load().tunnel_idle;
         let relay = async {
             write_head(&mut stream, &response).await?;
-            relay_streams(stream, io, idle, &log.flow).await
+            relay_streams(stream, io, idle, &log.flow, log.client.log).await
         };
         let ended = relay.await;
         log.error = ended.err().map(|error| error.to_string());
@@ -151,7 +158,7 @@ impl EgressGatewayService {
 }
 
 /// Logs a connection when dropped, so also one that shutdown or a revocation cuts.
-struct ConnectionLog<'a> {
+struct EgressLogEntry<'a> {
     client: TunnelClient<'a>,
     /// `None` if the request is malformed.
     target: Option<&'a EgressGatewayTarget>,
@@ -162,7 +169,7 @@ struct ConnectionLog<'a> {
     began: Instant,
 }
 
-impl Drop for ConnectionLog<'_> {
+impl Drop for EgressLogEntry<'_> {
     fn drop(&mut self) {
         let [received, sent] = [&self.flow.received, &self.flow.sent].map(|bytes| bytes.load(Ordering::Relaxed));
         self.client.counters.record_connection(received, sent);

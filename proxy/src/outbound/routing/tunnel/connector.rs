@@ -12,6 +12,7 @@ use mesh::{
         eject::{FailureKind, MonotonicTime},
         outcome::RequestKind,
     },
+    telemetry::ConnectionLog,
     traffic::{AttemptOutcome, Reason, RequestResult},
 };
 use tokio::{
@@ -207,6 +208,17 @@ impl<'a> TunnelConnector<'a> {
             Err(error) => Err(error.reason()),
         });
         confirmed
+    }
+
+    pub(crate) fn log_attempts(&self, log: &ConnectionLog) {
+        let tried = &self.attempts.sequence.tried;
+        log.update(|record| {
+            record.endpoint = tried.last().map(|it| Arc::clone(&it.upstream.endpoint));
+            record.attempts = tried.len();
+        });
+        if self.is_denied {
+            log.refuse(Reason::AccessDenied.code(), &"");
+        }
     }
 
     /// Counts the connection in the traffic report, for the endpoint that was tried last.

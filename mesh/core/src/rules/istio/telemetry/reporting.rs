@@ -13,6 +13,8 @@ pub struct TelemetrySpec {
     pub selector: Labels,
     /// The trace collector.
     pub collector: Option<Uri>,
+    #[doc(hidden)]
+    pub log_collector: Option<Uri>,
     pub(super) sides: [ReportingSettings; 2],
 }
 

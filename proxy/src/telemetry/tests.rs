@@ -1,19 +1,33 @@
-//! Tests of the exporter against a local collector that responds from a script.
+//! Tests of the span exporter against a local collector that responds from a script, and of its encoding.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
-use mesh::runtime::Shutdown;
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode, Uri, header};
+use mesh::{
+    runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock},
+    telemetry::{
+        BatchExporter, CollectorProtocol, TelemetrySignal,
+        otlp::{OtlpAttributes, OtlpSpan, OtlpSpanKind, encode_export_request},
+    },
+};
 use metrics::Counter;
-use opentelemetry_proto::tonic::collector::trace::v1::{ExportTracePartialSuccess, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::{
+    collector::trace::v1::{ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse},
+    common::v1::any_value::Value,
+    trace::v1::{span::SpanKind, status::StatusCode as SpanStatus},
+};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::*;
-use crate::{
-    telemetry::otlp::{OtlpSpan, OtlpSpanKind},
-    testing::eventually,
-};
+use crate::testing::eventually;
 
 /// A request that the collector received.
 struct ReceivedBatch {
@@ -44,16 +58,15 @@ async fn export_batch(path: &str, statuses: &'static [u16], body: Vec<u8>, expec
         (status, [(header::RETRY_AFTER, "2")], body)
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let plan = TelemetryPolicy {
-        traces: format!("http://{}{path}", listener.local_addr().unwrap()).parse().ok(),
-        ..TelemetryPolicy::default()
-    };
+    let uri: Uri = format!("http://{}{path}", listener.local_addr().unwrap())
+        .parse()
+        .unwrap();
     let routes = axum::Router::new().route(path, axum::routing::post(respond));
     let collector = mesh::admin::serve_admin(listener, routes, tasks.shutdown().clone());
     tasks.spawn("collector", ExitPolicy::Ignore, collector);
 
     let lost = Arc::new(AtomicU64::new(0));
-    let spans = Arc::new(TelemetryBuffer::new(Counter::from_arc(Arc::clone(&lost))));
+    let mut encoded = Vec::new();
     for id in 1..=SPANS {
         let span = OtlpSpan {
             trace: 1,
@@ -66,17 +79,22 @@ async fn export_batch(path: &str, statuses: &'static [u16], body: Vec<u8>, expec
             has_failed: false,
             attributes: OtlpAttributes::for_span(),
         };
-        spans.add(|bytes| span.write(bytes));
+        span.write(&mut encoded);
     }
-    let exporter = SpanExporter {
+    let exporter = BatchExporter {
         dialer: Default::default(),
-        plan: Arc::new(ArcSwap::from_pointee(plan)),
+        signal: TelemetrySignal::SPANS,
+        collector: Box::new(move || Some((uri.clone(), CollectorProtocol::for_spans(&uri)))),
+        stop: tasks.shutdown().clone(),
         headers: HeaderMap::new(),
         roots: None,
         resource: OtlpAttributes::for_resource(),
         tasks: tasks.clone(),
     };
-    tasks.spawn("traces", ExitPolicy::Ignore, exporter.run(spans));
+    let spans = exporter.spawn(Counter::from_arc(Arc::clone(&lost)));
+    // All bytes come with the last record, so that the exporter takes one batch.
+    (1..SPANS).for_each(|_| spans.add(|_| {}));
+    spans.add(|bytes| bytes.extend(encoded));
     let is_done = || received.lock().len() >= statuses.len() && lost.load(Ordering::Relaxed) == expected_lost;
     eventually("the batch is sent and its lost spans are counted", async || is_done()).await;
     tasks.shutdown().trigger();
@@ -108,4 +126,45 @@ async fn zipkin_receives_json() {
     let spans: Vec<serde_json::Value> = serde_json::from_slice(&requests[0].body).unwrap();
     assert_eq!(spans.len() as u64, SPANS);
     assert_eq!(spans[0]["kind"], "SERVER");
+}
+
+#[test]
+fn generated_types_decode_values_of_every_length() {
+    for length in 0..300 {
+        let (mut attributes, mut spans, number) = (OtlpAttributes::for_span(), Vec::new(), length as i64 - 1);
+        attributes.add_string("text", &"x".repeat(length));
+        attributes.add_int(&"k".repeat(length), number);
+        let span = OtlpSpan {
+            trace: 1,
+            id: 2,
+            parent: None,
+            name: "GET",
+            kind: OtlpSpanKind::Client,
+            began_ns: 3,
+            ended_ns: 4,
+            has_failed: true,
+            attributes,
+        };
+        span.write(&mut spans);
+        let read = ExportTraceServiceRequest::decode(&*encode_export_request(
+            &OtlpAttributes::for_resource(),
+            &spans.repeat(2),
+        ))
+        .unwrap();
+        let span = &read.resource_spans[0].scope_spans[0].spans[1];
+        let values: Vec<_> = span
+            .attributes
+            .iter()
+            .filter_map(|pair| pair.value.clone()?.value)
+            .collect();
+        assert_eq!(
+            values,
+            [Value::StringValue("x".repeat(length.min(256))), Value::IntValue(number)]
+        );
+        assert_eq!((span.start_time_unix_nano, span.end_time_unix_nano), (3, 4));
+        assert_eq!(
+            (span.kind(), span.status.clone().unwrap().code()),
+            (SpanKind::Client, SpanStatus::Error)
+        );
+    }
 }

@@ -4,9 +4,10 @@ use std::{io, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use http::StatusCode;
-use mesh::{model::Timestamp, net::dial::DialError, runtime::ExponentialBackoff};
 use prost::Message;
 use thiserror::Error;
+
+use crate::{model::Timestamp, net::dial::DialError, runtime::ExponentialBackoff};
 
 /// Attempts per batch before it is dropped.
 pub(super) const ATTEMPTS_MAX: u32 = 5;
@@ -21,7 +22,7 @@ const GRPC_RESOURCE_EXHAUSTED: u8 = 8;
 
 /// Why a batch was not accepted. A duration is the pause that the collector asked for.
 #[derive(Debug, Error)]
-pub(super) enum SpanExportError {
+pub(super) enum BatchExportError {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error("TLS failed: {0}")]
@@ -42,7 +43,7 @@ pub(super) enum SpanExportError {
     Encode(#[from] prost::DecodeError),
 }
 
-impl SpanExportError {
+impl BatchExportError {
     fn is_retryable(&self) -> bool {
         match self {
             Self::Dial(_) | Self::Body | Self::TimedOut => true,
@@ -70,10 +71,10 @@ impl SpanExportError {
 }
 
 /// Calls `send` until it succeeds, fails for good or has been called `attempts` times.
-pub(super) async fn send_with_retries<T, F: Future<Output = Result<T, SpanExportError>>>(
+pub(super) async fn send_with_retries<T, F: Future<Output = Result<T, BatchExportError>>>(
     attempts: u32,
     mut send: impl FnMut() -> F,
-) -> Result<T, SpanExportError> {
+) -> Result<T, BatchExportError> {
     let mut backoff = ExponentialBackoff::new(INITIAL_BACKOFF, BACKOFF_MAX);
     for _ in 1..attempts {
         let requested = match send().await {
@@ -139,16 +140,15 @@ pub(super) fn parse_retry_info(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use mesh::runtime::clock;
-
     use super::*;
+    use crate::runtime::clock;
 
-    fn build_status(status: u16, seconds: Option<u64>) -> SpanExportError {
-        SpanExportError::Status(StatusCode::from_u16(status).unwrap(), seconds.map(Duration::from_secs))
+    fn build_status(status: u16, seconds: Option<u64>) -> BatchExportError {
+        BatchExportError::Status(StatusCode::from_u16(status).unwrap(), seconds.map(Duration::from_secs))
     }
 
     /// Fails every attempt, and returns the pauses between the attempts.
-    async fn measure_pauses(error: impl Fn() -> SpanExportError) -> Vec<Duration> {
+    async fn measure_pauses(error: impl Fn() -> BatchExportError) -> Vec<Duration> {
         let mut times = Vec::new();
         let send = || {
             times.push(clock::now());
@@ -170,14 +170,14 @@ mod tests {
             assert_eq!(measure_pauses(|| build_status(status, None)).await.len(), 4, "{status}");
         }
         for (status, delay, retries) in [(3, None, 0), (14, None, 4), (8, None, 0), (8, Some(Duration::ZERO), 4)] {
-            let pauses = measure_pauses(|| SpanExportError::Grpc(status, delay)).await;
+            let pauses = measure_pauses(|| BatchExportError::Grpc(status, delay)).await;
             assert_eq!(pauses.len(), retries, "gRPC status {status}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn retries_wait_for_the_backoff_or_the_requested_delay() {
-        let pauses = measure_pauses(|| SpanExportError::TimedOut).await;
+        let pauses = measure_pauses(|| BatchExportError::TimedOut).await;
         let least = [500, 1_000, 2_000, 4_000].map(Duration::from_millis);
         assert!(
             pauses.len() == 4 && pauses.iter().zip(least).all(|(pause, least)| *pause >= least),

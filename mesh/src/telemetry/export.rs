@@ -1,38 +1,32 @@
-//! Exports spans in batches: to an OTLP collector over gRPC or HTTP, or to Zipkin.
+//! Exports spans or log records in batches: to an OTLP collector over gRPC or HTTP, or to Zipkin.
 
 mod retry;
-#[cfg(test)]
-mod tests;
 
 use std::{io, sync::Arc, time::Duration};
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{HeaderMap, Request, StatusCode, Uri, header, request, response};
 use http_body_util::{Collected, Full};
-use mesh::{
-    net::service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
-    ops::MetricsRegistry,
-    runtime::{ExitPolicy, HyperExecutor, TaskSupervisor, clock},
-    traffic::sight::sanitize_text,
-};
+use metrics::Counter;
 use rustls_pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 use tracing::{info, warn};
 
-use self::retry::SpanExportError;
+use self::retry::BatchExportError;
 use super::{
-    TelemetryConfig,
+    collector::CollectorProtocol,
     otlp::{self, OtlpAttributes, PartialSuccess},
-    plan::{CollectorProtocol, TelemetryPolicy},
     spool::{TelemetryBatch, TelemetryBuffer},
     zipkin,
 };
 use crate::{
-    client,
-    http::{grpc, headers::get_header_str},
-    roots,
+    net::{
+        http_client as client, roots,
+        service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
+    },
+    runtime::{ExitPolicy, HyperExecutor, Shutdown, TaskSupervisor, clock},
+    traffic::sight::sanitize_text,
 };
 
 /// Maximum delay before a partial batch is sent.
@@ -43,84 +37,88 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the body of a successful HTTP response. The batch counts as accepted without it.
 const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Size limit for a collector's response, which holds only a count of rejected spans and a message.
+/// Size limit for a collector's response, which holds only a count of rejected records and a message.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The compression flag and length before a gRPC message.
 const GRPC_PREFIX_BYTES: usize = 5;
-const GRPC_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// Spawns the export task and returns its queue. Each batch goes to the collector configured at that time.
-pub(super) fn spawn_exporter(
-    plan: Arc<ArcSwap<TelemetryPolicy>>,
-    settings: &TelemetryConfig,
-    resource: OtlpAttributes,
-    dialer: ServiceDialer,
-    metrics: &MetricsRegistry,
-    tasks: &TaskSupervisor,
-) -> Arc<TelemetryBuffer> {
-    let help = "spans lost because the collector is slow or unreachable, or rejected them";
-    let lost = metrics.counter("isthmus_spans_lost_total", help, &[]);
-    let spans = Arc::new(TelemetryBuffer::new(lost));
-    let exporter = SpanExporter {
-        plan,
-        headers: settings.headers.clone(),
-        roots: settings.roots.clone(),
-        resource,
-        dialer,
-        tasks: tasks.clone(),
+/// What an exporter sends.
+#[derive(Clone, Copy)]
+pub struct TelemetrySignal {
+    name: &'static str,
+    grpc_path: &'static str,
+}
+
+impl TelemetrySignal {
+    pub const SPANS: Self = Self {
+        name: "spans",
+        grpc_path: "/opentelemetry.proto.collector.trace.v1.TraceService/Export",
     };
-    tasks.spawn("traces", ExitPolicy::Ignore, exporter.run(Arc::clone(&spans)));
-    spans
+    pub(super) const LOGS: Self = Self {
+        name: "logs",
+        grpc_path: "/opentelemetry.proto.collector.logs.v1.LogsService/Export",
+    };
 }
 
-/// Sends batches of spans to the collector.
-struct SpanExporter {
-    plan: Arc<ArcSwap<TelemetryPolicy>>,
-    headers: HeaderMap,
-    roots: Option<String>,
+type CollectorLookup = Box<dyn Fn() -> Option<(Uri, CollectorProtocol)> + Send + Sync>;
+
+/// Sends batches of records to the collector that is configured at that time.
+pub struct BatchExporter {
+    pub signal: TelemetrySignal,
+    pub collector: CollectorLookup,
+    pub headers: HeaderMap,
+    pub roots: Option<String>,
     /// The OTLP resource attributes of this workload.
-    resource: OtlpAttributes,
-    dialer: ServiceDialer,
-    tasks: TaskSupervisor,
+    pub resource: OtlpAttributes,
+    pub dialer: ServiceDialer,
+    pub tasks: TaskSupervisor,
+    pub stop: Shutdown,
 }
 
-impl SpanExporter {
+impl BatchExporter {
+    /// Spawns the export task and returns its queue.
+    pub fn spawn(self, lost: Counter) -> Arc<TelemetryBuffer> {
+        let (queue, tasks) = (Arc::new(TelemetryBuffer::new(lost)), self.tasks.clone());
+        tasks.spawn(self.signal.name, ExitPolicy::Ignore, self.run(Arc::clone(&queue)));
+        queue
+    }
+
     /// Exports batches until shutdown, then flushes the rest.
-    async fn run(self, spans: Arc<TelemetryBuffer>) {
+    async fn run(self, queue: Arc<TelemetryBuffer>) {
+        let signal = self.signal.name;
         let (mut batch, mut is_healthy) = (TelemetryBatch::default(), true);
-        while spans.next_batch(&mut batch, BATCH_DELAY, self.tasks.shutdown()).await {
-            let plan = self.plan.load_full();
-            let Some((collector, protocol)) = plan.collector().zip(plan.collector_protocol()) else {
-                spans.lost.increment(batch.records);
+        while queue.next_batch(&mut batch, BATCH_DELAY, &self.stop).await {
+            let Some((collector, protocol)) = (self.collector)() else {
+                queue.lost.increment(batch.records);
                 continue;
             };
             let shutdown_deadline = async {
-                self.tasks.shutdown().triggered().await;
+                self.stop.triggered().await;
                 tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             };
             let delivered = tokio::select! {
-                delivered = Box::pin(self.send_batch(collector, protocol, &batch.bytes)) => delivered,
-                () = shutdown_deadline => Err(SpanExportError::TimedOut),
+                delivered = Box::pin(self.send_batch(&collector, protocol, &batch.bytes)) => delivered,
+                () = shutdown_deadline => Err(BatchExportError::TimedOut),
             };
             let lost = delivered.as_ref().map_or(batch.records, |partial| {
-                u64::try_from(partial.rejected_spans).map_or(0, |rejected| rejected.min(batch.records))
+                u64::try_from(partial.rejected).map_or(0, |rejected| rejected.min(batch.records))
             });
-            spans.lost.increment(lost);
+            queue.lost.increment(lost);
             match &delivered {
-                Ok(_) if lost == 0 && !is_healthy => info!(%collector, "sending spans again"),
+                Ok(_) if lost == 0 && !is_healthy => info!(%collector, "sending {signal} again"),
                 Ok(partial) if lost > 0 && is_healthy => {
                     let reason = sanitize_text(&partial.error_message);
-                    warn!(%collector, lost, %reason, "the collector rejected some spans");
+                    warn!(%collector, lost, %reason, "the collector rejected some {signal}");
                 }
                 Err(error) if is_healthy => {
-                    warn!(%collector, %error, "cannot send spans; check the collector and its address");
+                    warn!(%collector, %error, "cannot send {signal}; check the collector and its address");
                 }
                 _ => {}
             }
             is_healthy = lost == 0;
             if let Err(error) = delivered {
                 let throttle = tokio::time::sleep(error.throttle());
-                self.tasks.shutdown().run_until_triggered(throttle).await;
+                self.stop.run_until_triggered(throttle).await;
             }
         }
     }
@@ -129,16 +127,16 @@ impl SpanExporter {
         &self,
         to: &Uri,
         protocol: CollectorProtocol,
-        spans: &[u8],
-    ) -> Result<PartialSuccess, SpanExportError> {
+        records: &[u8],
+    ) -> Result<PartialSuccess, BatchExportError> {
         let body = &Bytes::from(match protocol {
             CollectorProtocol::OtlpGrpc | CollectorProtocol::OtlpHttp => {
-                otlp::encode_export_request(&self.resource, spans)
+                otlp::encode_export_request(&self.resource, records)
             }
-            CollectorProtocol::Zipkin => zipkin::encode_spans(&self.resource, spans)?,
+            CollectorProtocol::Zipkin => zipkin::encode_spans(&self.resource, records)?,
         });
         // During shutdown there is time for only one attempt.
-        let is_stopping = self.tasks.shutdown().is_triggered();
+        let is_stopping = self.stop.is_triggered();
         let attempts = if is_stopping { 1 } else { retry::ATTEMPTS_MAX };
         retry::send_with_retries(attempts, || self.send(to, protocol, body.clone())).await
     }
@@ -148,7 +146,7 @@ impl SpanExporter {
         to: &Uri,
         protocol: CollectorProtocol,
         body: Bytes,
-    ) -> Result<PartialSuccess, SpanExportError> {
+    ) -> Result<PartialSuccess, BatchExportError> {
         let send = async {
             match protocol {
                 CollectorProtocol::OtlpGrpc => self.send_grpc(to, &body).await,
@@ -163,10 +161,10 @@ impl SpanExporter {
             }
         };
         let sent = tokio::time::timeout(EXPORT_TIMEOUT, send).await;
-        sent.unwrap_or(Err(SpanExportError::TimedOut))
+        sent.unwrap_or(Err(BatchExportError::TimedOut))
     }
 
-    async fn connect(&self, to: &Uri, alpn: &[u8]) -> Result<Box<dyn ByteStream>, SpanExportError> {
+    async fn connect(&self, to: &Uri, alpn: &[u8]) -> Result<Box<dyn ByteStream>, BatchExportError> {
         let (host, port) = (to.host().unwrap_or_default(), client::port_or_default(to));
         let stream = self
             .dialer
@@ -195,7 +193,7 @@ impl SpanExporter {
     }
 
     /// Posts a batch and returns the body of the response.
-    async fn send_http(&self, to: &Uri, content_type: &str, body: Bytes) -> Result<Bytes, SpanExportError> {
+    async fn send_http(&self, to: &Uri, content_type: &str, body: Bytes) -> Result<Bytes, BatchExportError> {
         let io = self.connect(to, b"http/1.1").await?;
         let host = to.authority().map_or("", http::uri::Authority::as_str);
         // Only a Zipkin collector gets here without a path.
@@ -217,32 +215,38 @@ impl SpanExporter {
         .await
     }
 
-    async fn send_grpc(&self, to: &Uri, body: &[u8]) -> Result<PartialSuccess, SpanExportError> {
+    async fn send_grpc(&self, to: &Uri, body: &[u8]) -> Result<PartialSuccess, BatchExportError> {
         let io = self.connect(to, b"h2").await?;
         let host = to.authority().map_or("", http::uri::Authority::as_str);
-        let target = format!("{}://{host}{GRPC_PATH}", to.scheme_str().unwrap_or("http"));
+        let target = format!(
+            "{}://{host}{}",
+            to.scheme_str().unwrap_or("http"),
+            self.signal.grpc_path
+        );
         let request = self
             .build_post(&target)
-            .body(Full::new(grpc::encode_grpc_frame(body)))?;
-        let executor = HyperExecutor("traces", self.tasks.clone());
+            .body(Full::new(client::encode_grpc_frame(body)))?;
+        let executor = HyperExecutor(self.signal.name, self.tasks.clone());
         let call = client::send_grpc(io, executor, request, |response| async {
             let (head, body) = response.into_parts();
             if head.status != StatusCode::OK {
                 return Err(build_status_error(&head));
             }
             let body = client::read_limited_body(body, RESPONSE_BYTES_MAX).await;
-            let body = body.ok_or(SpanExportError::Body)?;
+            let body = body.ok_or(BatchExportError::Body)?;
             // A trailers-only response has its status in the headers.
             let trailers = body.trailers().unwrap_or(&head.headers);
-            match grpc::parse_grpc_status(trailers).ok_or(SpanExportError::Body)? {
+            let status = get_header_str(trailers, "grpc-status").and_then(|text| text.parse::<u8>().ok());
+            match status.ok_or(BatchExportError::Body)? {
                 0 => Ok(otlp::decode_partial_success(
                     body.to_bytes().get(GRPC_PREFIX_BYTES..).unwrap_or_default(),
                 )),
                 status => {
-                    let details = trailers
-                        .get("grpc-status-details-bin")
-                        .and_then(|value| value.to_str().ok());
-                    Err(SpanExportError::Grpc(status, details.and_then(retry::parse_retry_info)))
+                    let details = get_header_str(trailers, "grpc-status-details-bin");
+                    Err(BatchExportError::Grpc(
+                        status,
+                        details.and_then(retry::parse_retry_info),
+                    ))
                 }
             }
         });
@@ -251,9 +255,13 @@ impl SpanExporter {
     }
 }
 
-fn build_status_error(head: &response::Parts) -> SpanExportError {
-    let delay = get_header_str(&head.headers, header::RETRY_AFTER);
-    SpanExportError::Status(
+fn get_header_str<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
+
+fn build_status_error(head: &response::Parts) -> BatchExportError {
+    let delay = get_header_str(&head.headers, "retry-after");
+    BatchExportError::Status(
         head.status,
         delay.and_then(|text| retry::parse_retry_after(text, clock::wall())),
     )

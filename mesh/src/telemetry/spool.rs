@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
-use mesh::runtime::Shutdown;
 use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::runtime::Shutdown;
 
 /// Buffer limit: a few thousand records, and below the 4 MiB message limit of collectors.
 const BUFFER_BYTES_MAX: usize = 3 << 20;
@@ -21,7 +22,7 @@ pub(super) struct TelemetryBatch {
     pub(super) records: u64,
 }
 
-pub(super) struct TelemetryBuffer {
+pub struct TelemetryBuffer {
     /// Locked to append one record or to swap out the batch.
     waiting: Mutex<TelemetryBatch>,
     grown: Notify,
@@ -29,7 +30,7 @@ pub(super) struct TelemetryBuffer {
 }
 
 impl TelemetryBuffer {
-    pub(super) fn new(lost: Counter) -> Self {
+    pub fn new(lost: Counter) -> Self {
         Self {
             waiting: Mutex::default(),
             grown: Notify::new(),
@@ -37,7 +38,7 @@ impl TelemetryBuffer {
         }
     }
 
-    pub(super) fn add(&self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn add(&self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut waiting = self.waiting.lock();
         let before = waiting.bytes.len();
         if before >= BUFFER_BYTES_MAX {
@@ -81,9 +82,8 @@ mod tests {
         atomic::{AtomicU64, Ordering},
     };
 
-    use mesh::runtime::clock;
-
     use super::*;
+    use crate::runtime::clock;
 
     #[tokio::test(start_paused = true)]
     async fn batch_is_sent_on_delay_or_size_and_overflow_is_counted() {
