@@ -12,7 +12,7 @@ use mesh::{
         Service, ServiceName, Tenant, Timestamp, TrafficOverride,
     },
     route::redact_routes,
-    rules::{ParsedObject, drill_effect},
+    rules::{ParsedObject, access::is_root_namespace, drill_effect},
 };
 
 use super::{APPLY_SET_KIND, CatalogState, parse_drill_effect};
@@ -159,9 +159,14 @@ impl CatalogState {
             | ResourceKey::Tenant(_)
             | ResourceKey::ForeignDomain(_)
             | ResourceKey::Revocation(_) => false,
-            ResourceKey::Object(id) => id.kind() == drill_effect::KIND && self.is_own_region(id.region()),
+            ResourceKey::Object(id) => Self::is_for_gateways(id) && self.is_own_region(id.region()),
         };
         if is_wanted { self.resource(key) } else { None }
+    }
+
+    /// Gateways follow drills, and the region's Telemetry for their access log.
+    pub(crate) fn is_for_gateways(id: &ObjectId) -> bool {
+        id.kind() == drill_effect::KIND || id.kind() == "Telemetry" && is_root_namespace(id.namespace())
     }
 
     /// An export with an empty region list counts as no export.

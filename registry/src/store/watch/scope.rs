@@ -90,7 +90,7 @@ impl WatchScope {
             Self::ExportedByCluster(_) => {
                 *before != ExportAudience::Nobody
                     || matches!(key, ResourceKey::Bundle(_) | ResourceKey::Region(_))
-                    || matches!(key, ResourceKey::Object(id) if id.kind() == mesh::rules::drill_effect::KIND)
+                    || matches!(key, ResourceKey::Object(id) if CatalogState::is_for_gateways(id))
             }
             Self::ExportedTo(peer) => before.includes(peer),
         }
