@@ -1,0 +1,1 @@
+"""Access logs and traces at a collector, with their guide."""
