@@ -64,9 +64,6 @@ pub(super) fn convert(input: &Input<'_>, origin: &Field<'_>, config: &Value, out
                         if copied[0].is_null() {
                             report(Severity::Note, "copies all response headers into an allowed request");
                         }
-                        if spec["http"].to_string().contains('*') {
-                            report(Severity::Error, "has a header name with a wildcard; list each header");
-                        }
                     }
                     output.add(origin, "ExternalAuthorization", ROOT_NAMESPACE, name, spec);
                 }

@@ -10,6 +10,14 @@ use super::{
 };
 use crate::http::headers::{CLIENT_CERT, is_connection_header, remove_matching_headers};
 
+/// An ingress sets these, so a pattern such as `x-*` does not remove them.
+const INGRESS_HEADERS: [&str; 4] = [
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-request-id",
+];
+
 /// Envoy's `HeaderAppendAction`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AppendAction {
@@ -53,6 +61,8 @@ pub(crate) struct ExtAuthzChanges {
     remove_headers: Vec<HeaderName>,
     /// The headers that only the provider may set. The client's are removed first, in every spelling.
     reserved_headers: Vec<HeaderName>,
+    /// Like `reserved_headers`, for entries such as `x-auth-*`.
+    reserved_patterns: Vec<HeaderName>,
     set_query: Vec<(String, String)>,
     remove_query: Vec<String>,
     response_headers: Vec<HeaderEdit>,
@@ -68,6 +78,7 @@ impl ExtAuthzChanges {
         let set_query = ok.query_parameters_to_set.into_iter();
         Self {
             reserved_headers: Vec::new(),
+            reserved_patterns: Vec::new(),
             remove_headers: names.filter(is_editable_header).collect(),
             // As in Envoy, request headers are overwritten by default, while response headers are appended.
             headers: edits(ok.headers, AppendAction::Overwrite),
@@ -82,9 +93,9 @@ impl ExtAuthzChanges {
     pub(super) fn copy_headers(headers: &HeaderMap, allowed: &[HeaderName]) -> Self {
         let describes_response =
             |name: &HeaderName| matches!(*name, header::DATE | header::SERVER) || name.as_str().starts_with("content-");
-        let is_copied = |name: &&HeaderName| match allowed.is_empty() {
-            true => !describes_response(name),
-            false => allowed.contains(name),
+        let is_copied = |name: &&HeaderName| {
+            let is_matched = allowed.is_empty() || matches_header_pattern(allowed, name);
+            allowed.contains(name) || is_matched && !describes_response(name)
         };
         let mut changes = Self::default();
         for name in headers.keys().filter(is_copied).filter(|name| is_editable_header(name)) {
@@ -100,12 +111,21 @@ impl ExtAuthzChanges {
         }
         let listed = allowed.iter().filter(|name| is_editable_header(name));
         changes.reserved_headers.extend(listed.cloned());
+        // A lone `*` would remove every header of the request.
+        let patterns = allowed
+            .iter()
+            .filter(|it| it.as_str().contains('*') && it.as_str() != "*");
+        changes.reserved_patterns.extend(patterns.cloned());
         changes
     }
 
     /// Changes a request. As in Envoy, removals come last.
     pub(crate) fn apply(self, head: &mut request::Parts) {
-        let is_reserved = |name: &HeaderName| self.reserved_headers.iter().any(|it| header_names_collide(it, name));
+        let is_reserved = |name: &HeaderName| {
+            let is_matched = matches_header_pattern(&self.reserved_patterns, name);
+            is_matched && is_editable_header(name) && !INGRESS_HEADERS.contains(&name.as_str())
+                || self.reserved_headers.iter().any(|it| header_names_collide(it, name))
+        };
         remove_matching_headers(&mut head.headers, is_reserved);
         self.headers.iter().for_each(|edit| edit.apply(&mut head.headers));
         for name in self.remove_headers {
@@ -142,6 +162,19 @@ pub(super) fn read_header_option(option: HeaderValueOption) -> Option<(HeaderNam
     let value = if raw_value.is_empty() { value.into() } else { raw_value };
     let name = key.parse().ok().filter(is_editable_header)?;
     Some((name, HeaderValue::from_bytes(&value).ok()?))
+}
+
+/// Whether an entry such as `*`, `x-*` or `*-id` matches. All punctuation is equal, since CGI reads `x_a` as `x-a`.
+pub(super) fn matches_header_pattern(entries: &[HeaderName], name: &HeaderName) -> bool {
+    let name = name.as_str();
+    let same = |(a, b): (u8, u8)| a == b || !a.is_ascii_alphanumeric() && !b.is_ascii_alphanumeric();
+    let mut entries = entries.iter().map(HeaderName::as_str);
+    entries.any(|entry| match entry.split_once('*') {
+        _ if entry.len() > name.len() + 1 => false,
+        Some((prefix, "")) => prefix.bytes().zip(name.bytes()).all(same),
+        Some(("", suffix)) => suffix.bytes().rev().zip(name.bytes().rev()).all(same),
+        _ => false,
+    })
 }
 
 /// A provider may not change the caller's identity, the host or the framing of a message.

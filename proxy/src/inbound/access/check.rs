@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Version,
-    header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE},
+    header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT},
     request, response,
     uri::PathAndQuery,
 };
@@ -20,7 +20,7 @@ use thiserror::Error;
 
 use super::{
     ConnectionAttributes, DenialResponse,
-    changes::{ExtAuthzChanges, is_editable_header, read_header_option},
+    changes::{ExtAuthzChanges, is_editable_header, matches_header_pattern, read_header_option},
     ext_authz::{
         AttributeContext, CheckRequest, CheckResponse, EnvoyAddress, ExtAuthzPeer, ExtAuthzRequestAttributes,
         HttpRequest, PATH, ProtoTimestamp, SocketAddress, TlsSession,
@@ -117,8 +117,11 @@ impl CheckedRequest<'_> {
         let is_fixed = |name: &HeaderName| {
             *name == AUTHORIZATION || *name == REQUEST_ID || *name == CONTENT_TYPE && has_body || is_forwarding(name)
         };
+        let allowed = &options.request_headers;
         for (name, value) in &head.headers {
-            if is_fixed(name) || options.request_headers.contains(name) && is_editable_header(name) {
+            // A denial's body must be text, and the check does not wait for 100 Continue.
+            let is_matched = matches_header_pattern(allowed, name) && !matches!(*name, ACCEPT_ENCODING | EXPECT);
+            if is_fixed(name) || (is_matched || allowed.contains(name)) && is_editable_header(name) {
                 check.headers_mut().append(name, value.clone());
             }
         }
@@ -176,7 +179,7 @@ impl CheckedRequest<'_> {
         for name in head
             .headers
             .keys()
-            .filter(|name| allowed.is_empty() || allowed.contains(name))
+            .filter(|name| allowed.is_empty() || allowed.contains(name) || matches_header_pattern(allowed, name))
         {
             let all: Vec<_> = head.headers.get_all(name).iter().map(text).collect();
             let separator = if *name == http::header::COOKIE { "; " } else { "," };
@@ -375,5 +378,49 @@ mod tests {
         head.headers.append("cookie", HeaderValue::from_static("t=2"));
         let attributes = with_request(None, |it| it.build_http_attributes(&head, &options));
         assert_eq!(attributes.headers["cookie"], "s=1; t=2");
+    }
+
+    #[test]
+    fn patterns_choose_the_headers_of_a_check() {
+        for (pattern, expected) in [
+            ("*", [true, true]),
+            ("x-*", [false, true]),
+            ("*kie", [true, false]),
+            ("cookie*", [true, false]),
+            ("cookies*", [false, false]),
+            ("c*e", [false, false]),
+        ] {
+            let mut options = build_options(ExtAuthzProtocol::Http, 0);
+            options.request_headers = vec![pattern.parse().unwrap()];
+            let http = with_request(None, |it| it.build_http_check(&options)).unwrap();
+            let grpc = with_request(None, |it| it.build_http_attributes(&build_head(), &options));
+            let names = ["cookie", "x-role"];
+            assert_eq!(
+                names.map(|name| http.headers().contains_key(name)),
+                expected,
+                "{pattern}"
+            );
+            assert_eq!(names.map(|name| grpc.headers.contains_key(name)), expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn response_pattern_removes_the_clients_headers_but_not_the_proxys() {
+        let build = |names: &[&'static str]| -> HeaderMap {
+            let names = names.iter().copied().map(HeaderName::from_static);
+            names.map(|name| (name, HeaderValue::from_static("1"))).collect()
+        };
+        for (pattern, expected) in [
+            ("x-*", "cookie x-forwarded-client-cert x-request-id x-user"),
+            ("*", "cookie x-forwarded-client-cert x-request-id x-user x_role"),
+        ] {
+            let mut head = build_head();
+            head.headers = build(&["cookie", "x-forwarded-client-cert", "x-request-id", "x_role"]);
+            let response = build(&["x-user", "content-type"]);
+            ExtAuthzChanges::copy_headers(&response, &[pattern.parse().unwrap()]).apply(&mut head);
+            let mut names: Vec<_> = head.headers.keys().map(HeaderName::as_str).collect();
+            names.sort_unstable();
+            assert_eq!(names.join(" "), expected);
+        }
     }
 }

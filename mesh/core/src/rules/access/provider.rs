@@ -34,7 +34,7 @@ pub struct ExtAuthzOptions {
     pub protocol: ExtAuthzProtocol,
     /// For HTTP, the prefix of the request's path, without a trailing slash.
     pub path_prefix: Box<str>,
-    /// The request headers to send. Empty sends all with gRPC, and only the fixed ones with HTTP.
+    /// The names or patterns of the request headers to send. Empty sends all with gRPC, and only the fixed ones with HTTP.
     pub request_headers: Vec<HeaderName>,
     /// For HTTP, the response headers to copy into an allowed request. Empty copies all.
     pub response_headers: Vec<HeaderName>,
@@ -87,7 +87,7 @@ pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>, body_bytes_
         }
         _ => read_path(&path, ""),
     };
-    let names = |list: SpecField<'_>| list.read_items(|name| name.parse::<HeaderName>());
+    let names = |list: SpecField<'_>| list.read_items(read_header_pattern);
     let size = spec.get("forwardBody").get("maxSize");
     ExtAuthzOptions {
         protocol,
@@ -96,6 +96,16 @@ pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>, body_bytes_
         response_headers: names(http.get("allowedResponseHeaders")),
         body_bytes_max: size.integer_in(0..=body_bytes_max).unwrap_or(0),
     }
+}
+
+fn read_header_pattern(field: &SpecField<'_>) -> Option<HeaderName> {
+    let pattern = field.parse::<HeaderName>()?;
+    let text = pattern.as_str();
+    let literal = text.strip_suffix('*').or(text.strip_prefix('*')).unwrap_or(text);
+    if literal.contains('*') {
+        field.warn_keep_checking("is not a valid pattern; write one * at the start or the end, as in x-*");
+    }
+    Some(pattern)
 }
 
 /// Parses an ExternalAuthorization's `spec`.
