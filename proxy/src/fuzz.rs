@@ -67,6 +67,13 @@ pub fn consul_request(text: &str) -> usize {
     crate::consul::count_accepting_parsers(text)
 }
 
+/// Returns the fields of OPA's input for a request made of `text`, and whether `text` allows as OPA's response.
+#[doc(hidden)]
+#[must_use]
+pub fn opa_check(text: &str) -> (Option<String>, bool) {
+    crate::inbound::access::opa::parse_as_request_and_response(text)
+}
+
 /// An HTTP/1 message as parsed by the proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ParsedHttp1Message {

@@ -54,6 +54,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     ("frames", fuzz_mux_frames),
     ("workload_api", fuzz_workload_api),
     ("rate_limit_call", fuzz_rate_limit_call),
+    ("opa", fuzz_opa_check),
     ("access", fuzz_path_normalization),
     ("jwt", fuzz_jwt),
     ("object", fuzz_object_parser),
@@ -415,6 +416,16 @@ pub fn fuzz_mux_frames(data: &[u8]) {
             assert_eq!(proxy::fuzz::mux_frames(data, cut, is_server), whole, "cut at {cut}");
         }
     }
+}
+
+/// A request cannot add fields to OPA's input, and a response without `true` does not allow.
+pub fn fuzz_opa_check(data: &[u8]) {
+    let Some(text) = decode_utf8(data) else { return };
+    let (fields, allows) = proxy::fuzz::opa_check(text);
+    assert!(!allows || text.contains("true"));
+    let parse = |fields: String| serde_json::from_str(&format!("{{{fields}}}")).ok();
+    let input: Option<serde_json::Map<String, serde_json::Value>> = fields.and_then(parse);
+    assert!(input.is_none_or(|input| input.len() == 4));
 }
 
 /// A call to the rate limit service. Only a negative number can grow when it is encoded again.

@@ -7,6 +7,7 @@ mod check;
 mod ext_authz;
 mod ext_proc;
 mod ingress;
+pub(crate) mod opa;
 mod provider;
 mod query;
 mod rate_limits;
@@ -400,7 +401,7 @@ impl InboundAuthorizer {
                         because,
                     );
                 }
-                Err(silent) if provider.fails_open => {
+                Err(silent) if provider.fails_open && silent.may_fail_open() => {
                     self.count_verdict("provider-down", because.policy());
                     warn!(%because, %silent, "provider did not respond; request allowed (failOpen)");
                 }

@@ -280,6 +280,7 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
             "HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n2;x\r\nab\r\n0\r\n\r\n",
             "HTTP/1.0 500 x\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n",
         ]),
+        "opa" => texts(&[r#"{"result":{"allowed":true,"headers":[{"a":["/b%2F?c=d+e&f"]}]}}"#]),
         "rate_limit_call" => texts(&["\0\0\0\0\x0f\x0a\x01d\x12\x08\x0a\x06\x0a\x01k\x12\x01v\x18\x02"]),
         "workload_api" => texts(&["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x0f\x01\x04\0\0\0\x01@\n:authority\x02/a"]),
         "frames" => vec![

@@ -325,9 +325,14 @@ spec:
                   description: The host:port of the service.
                   type: string
                 protocol:
-                  description: GRPC for Envoy's ext_authz API, or HTTP. Defaults to GRPC.
+                  description: GRPC for Envoy's ext_authz API, HTTP, or OPA for Open Policy Agent's Data API. Defaults to GRPC.
                   type: string
-                  enum: [GRPC, HTTP]
+                  enum: [GRPC, HTTP, OPA]
+                opa:
+                  description: Settings for protocol OPA.
+                  type: object
+                  properties:
+                    path: {description: The rule that decides. Defaults to envoy/authz/allow., type: string}
                 grpc:
                   description: Settings for protocol GRPC.
                   type: object

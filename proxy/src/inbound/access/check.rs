@@ -1,5 +1,5 @@
 //! Builds the request to an external authorization provider and reads its response, for Envoy's ext_authz over gRPC and
-//! over HTTP. The caller sends it. No I/O.
+//! over HTTP, and for OPA. The caller sends it. No I/O.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -25,7 +25,7 @@ use super::{
         AttributeContext, CheckRequest, CheckResponse, EnvoyAddress, ExtAuthzPeer, ExtAuthzRequestAttributes,
         HttpRequest, PATH, ProtoTimestamp, SocketAddress, TlsSession,
     },
-    request_host,
+    opa, request_host,
 };
 use crate::{
     client,
@@ -47,6 +47,9 @@ pub(crate) enum CheckError {
     Status(String),
     #[error("response is not a valid envoy.service.auth.v3 message")]
     InvalidResponse,
+    /// A request can cause this, so `failOpen` does not apply.
+    #[error("OPA returned {0}")]
+    OpaResponse(String),
 }
 
 #[derive(Debug, PartialEq)]
@@ -82,6 +85,7 @@ impl CheckedRequest<'_> {
             (Some(_), _) if is_http && self.build_http_check(options).is_none() => {
                 Err(DenialResponse::malformed_path())
             }
+            (Some(head), _) if options.is_opa() => opa::check_parsable(&self.build_http_attributes(head, options)),
             _ => Ok(()),
         }
     }
@@ -90,6 +94,11 @@ impl CheckedRequest<'_> {
     pub(crate) fn build_check(&self, options: &ExtAuthzOptions, address: &str) -> Result<Request<Bytes>, CheckError> {
         let check = match options.protocol {
             ExtAuthzProtocol::Http => self.build_http_check(options),
+            ExtAuthzProtocol::Grpc if options.is_opa() => {
+                let check = Request::post(format!("http://{address}{}", options.path_prefix));
+                let check = check.header(CONTENT_TYPE, "application/json");
+                opa::encode_input(&self.build_message(options)).and_then(|input| check.body(Bytes::from(input)).ok())
+            }
             ExtAuthzProtocol::Grpc => {
                 let frame = grpc::encode_grpc_frame(&self.build_message(options).encode_to_vec());
                 let check = Request::post(format!("http://{address}{PATH}")).body(frame);
@@ -218,6 +227,14 @@ pub(crate) fn read_check_response(
     trailers: &HeaderMap,
 ) -> Result<ExtAuthzDecision, CheckError> {
     let code = head.status.as_u16();
+    if options.is_opa() {
+        // OPA reports an error in a policy with 500. Higher codes come from a proxy in front of it.
+        if code > 500 || head.headers.contains_key(REASON) {
+            return Err(CheckError::Status(format!("HTTP {code}")));
+        }
+        let decision = opa::read_decision(code, body).map(read_grpc_decision);
+        return decision.map_err(|error| CheckError::OpaResponse(format!("{error} for {}", options.path_prefix)));
+    }
     if options.protocol == ExtAuthzProtocol::Http {
         // A response with a reason comes from the provider's proxy.
         if code >= 500 || head.headers.contains_key(REASON) {
@@ -268,7 +285,11 @@ mod tests {
     fn build_options(protocol: ExtAuthzProtocol, body_bytes_max: u32) -> ExtAuthzOptions {
         ExtAuthzOptions {
             protocol,
-            path_prefix: "/check".into(),
+            path_prefix: Box::from(if protocol == ExtAuthzProtocol::Http {
+                "/check"
+            } else {
+                ""
+            }),
             request_headers: vec![http::header::COOKIE],
             response_headers: ["x-user", "x-role"].map(HeaderName::from_static).to_vec(),
             body_bytes_max,
@@ -422,5 +443,20 @@ mod tests {
             names.sort_unstable();
             assert_eq!(names.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn opa_check_has_the_shape_of_the_envoy_plugins_input() {
+        let mut options = build_options(ExtAuthzProtocol::Grpc, 0);
+        options.path_prefix = "/v1/data/a/allow".into();
+        let check = with_request(None, |it| it.build_check(&options, "opa:8181")).unwrap();
+        assert_eq!(check.uri().to_string(), "http://opa:8181/v1/data/a/allow");
+        let body: serde_json::Value = serde_json::from_slice(check.body()).unwrap();
+        let input = &body["input"];
+        let source = serde_json::json!({"address": {"socketAddress": {"address": "192.0.2.7", "portValue": 0}}});
+        assert_eq!(input["attributes"]["source"], source);
+        assert_eq!(input["attributes"]["request"]["http"]["method"], "POST");
+        assert_eq!(input["parsed_path"][0], "pay");
+        assert_eq!(input["parsed_query"]["x"][0], "1");
     }
 }

@@ -1,9 +1,11 @@
 //! The subset of Envoy's `envoy.service.auth.v3.Authorization` messages that the proxy uses. Field numbers and types
-//! match Envoy's API; other fields are ignored when decoding.
+//! match Envoy's API; other fields are ignored when decoding. As JSON, a check omits what is unset, because in Rego even
+//! `""` and `null` satisfy a condition.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
+use serde::Serialize;
 
 /// The gRPC method path.
 pub(super) const PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
@@ -14,33 +16,40 @@ pub(super) struct CheckRequest {
     pub(super) attributes: Option<AttributeContext>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct AttributeContext {
     #[prost(message, optional, tag = "1")]
     pub(super) source: Option<ExtAuthzPeer>,
     #[prost(message, optional, tag = "2")]
     pub(super) destination: Option<ExtAuthzPeer>,
     #[prost(message, optional, tag = "4")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) request: Option<ExtAuthzRequestAttributes>,
     #[prost(message, optional, tag = "12")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) tls_session: Option<TlsSession>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 pub(super) struct ExtAuthzPeer {
     #[prost(message, optional, tag = "1")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) address: Option<EnvoyAddress>,
     #[prost(string, tag = "4")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) principal: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct EnvoyAddress {
     #[prost(message, optional, tag = "1")]
     pub(super) socket_address: Option<SocketAddress>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct SocketAddress {
     #[prost(string, tag = "2")]
     pub(super) address: String,
@@ -48,7 +57,7 @@ pub(super) struct SocketAddress {
     pub(super) port_value: u32,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 pub(super) struct ExtAuthzRequestAttributes {
     #[prost(message, optional, tag = "1")]
     pub(super) time: Option<ProtoTimestamp>,
@@ -56,7 +65,7 @@ pub(super) struct ExtAuthzRequestAttributes {
     pub(super) http: Option<HttpRequest>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 pub(super) struct ProtoTimestamp {
     #[prost(int64, tag = "1")]
     pub(super) seconds: i64,
@@ -64,9 +73,10 @@ pub(super) struct ProtoTimestamp {
     pub(super) nanos: i32,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 pub(super) struct HttpRequest {
     #[prost(string, tag = "1")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) id: String,
     #[prost(string, tag = "2")]
     pub(super) method: String,
@@ -84,12 +94,14 @@ pub(super) struct HttpRequest {
     pub(super) protocol: String,
     /// The request body, if it is UTF-8. Otherwise it is in `raw_body`.
     #[prost(string, tag = "11")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) body: String,
     #[prost(bytes = "vec", tag = "12")]
+    #[serde(skip)]
     pub(super) raw_body: Vec<u8>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, Serialize)]
 pub(super) struct TlsSession {
     #[prost(string, tag = "1")]
     pub(super) sni: String,

@@ -1,5 +1,5 @@
 //! Client for external authorization providers such as Open Policy Agent. Keeps one connection per gRPC provider, and
-//! opens one per check for HTTP. A timeout denies the request unless the provider is configured to fail open.
+//! opens one per check for HTTP and OPA. A timeout denies the request unless the provider is configured to fail open.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -38,6 +38,12 @@ pub(super) enum ExtAuthzError {
     TimedOut,
 }
 
+impl ExtAuthzError {
+    pub(super) fn may_fail_open(&self) -> bool {
+        !matches!(self, Self::Check(CheckError::OpaResponse(_)))
+    }
+}
+
 type ExtAuthzSender = SendRequest<Full<Bytes>>;
 /// Holds one provider's connection. Locked while it is cloned or established.
 type CachedExtAuthzConnection = Arc<tokio::sync::Mutex<Option<ExtAuthzSender>>>;
@@ -68,7 +74,7 @@ impl ExtAuthzClient {
         let result = tokio::time::timeout(provider.timeout, async {
             let check = request.build_check(options, &provider.address)?.map(Full::new);
             let read = |response| read_response(options, response);
-            if options.protocol == ExtAuthzProtocol::Http {
+            if uses_http1(options) {
                 return client::send_http1(self.dial(provider).await?, client::with_origin_form(check), read).await;
             }
             let send =
@@ -111,6 +117,10 @@ impl ExtAuthzClient {
     }
 }
 
+fn uses_http1(options: &ExtAuthzOptions) -> bool {
+    options.protocol == ExtAuthzProtocol::Http || options.is_opa()
+}
+
 async fn read_response(
     options: &ExtAuthzOptions,
     response: Response<Incoming>,
@@ -118,8 +128,8 @@ async fn read_response(
     let (head, body) = response.into_parts();
 
     let body = client::read_limited_body(body, RESPONSE_BYTES_MAX).await;
-    // Over HTTP the status decides. An error here would let `failOpen` allow what the provider has denied.
-    let body = body.or_else(|| (options.protocol == ExtAuthzProtocol::Http).then(Default::default));
+    // Without a body, HTTP decides by the status and OPA denies. An error here would let `failOpen` allow a denial.
+    let body = body.or_else(|| uses_http1(options).then(Default::default));
     let body = body.ok_or(CheckError::InvalidResponse)?;
     let trailers = body.trailers().cloned().unwrap_or_default();
     Ok(read_check_response(options, &head, &body.to_bytes(), &trailers)?)

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use http::{Uri, uri::PathAndQuery};
 use mesh::rules::access::percent_decode;
 
-fn decode_query_text(text: &str) -> String {
+pub(super) fn decode_query_text(text: &str) -> String {
     String::from_utf8_lossy(&percent_decode(text, |_| true)).into_owned()
 }
 

@@ -32,7 +32,7 @@ pub struct ExtAuthzProvider {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtAuthzOptions {
     pub protocol: ExtAuthzProtocol,
-    /// For HTTP, the prefix of the request's path, without a trailing slash.
+    /// For HTTP, the prefix of the request's path, without a trailing slash. See also `is_opa`.
     pub path_prefix: Box<str>,
     /// The names or patterns of the request headers to send. Empty sends all with gRPC, and only the fixed ones with HTTP.
     pub request_headers: Vec<HeaderName>,
@@ -40,6 +40,16 @@ pub struct ExtAuthzOptions {
     pub response_headers: Vec<HeaderName>,
     /// The largest request body, which is sent to the service. With 0, no body is sent and any size is accepted.
     pub body_bytes_max: u32,
+}
+
+impl ExtAuthzOptions {
+    /// Whether the gRPC protocol's message is posted as JSON to `path_prefix`, a rule in OPA's Data API. This is not a
+    /// variant of the protocol, because that enum is released and exhaustive.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_opa(&self) -> bool {
+        self.protocol == ExtAuthzProtocol::Grpc && !self.path_prefix.is_empty()
+    }
 }
 
 impl ExternalAuthFilter {
@@ -68,9 +78,13 @@ impl ExternalAuthFilter {
 }
 
 /// Parses `protocol`, `grpc`, `http` and `forwardBody`.
-pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>, body_bytes_max: u32) -> ExtAuthzOptions {
+pub(in crate::rules) fn read_ext_authz_options(
+    spec: &SpecField<'_>,
+    protocols: &[&'static str],
+    body_bytes_max: u32,
+) -> ExtAuthzOptions {
     let (grpc, http) = (spec.get("grpc"), spec.get("http"));
-    let (protocol, own) = match spec.get("protocol").one_of(&["GRPC", "HTTP"]) {
+    let (protocol, own) = match spec.get("protocol").one_of(protocols) {
         Some("HTTP") => {
             grpc.reject_if_present("is for protocol GRPC only");
             (ExtAuthzProtocol::Http, &http)
@@ -108,6 +122,16 @@ fn read_header_pattern(field: &SpecField<'_>) -> Option<HeaderName> {
     Some(pattern)
 }
 
+/// Returns the path of a rule in the Data API. The default is that of OPA's Envoy plugin.
+fn read_opa_path(field: &SpecField<'_>) -> Box<str> {
+    let rule = field.text().unwrap_or("envoy/authz/allow");
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-/".contains(&byte);
+    if !rule.bytes().all(is_allowed) || rule.split('/').any(str::is_empty) {
+        field.reject("is not a package and a rule, separated by slashes; write for example envoy/authz/allow");
+    }
+    format!("/v1/data/{rule}").into()
+}
+
 /// Parses an ExternalAuthorization's `spec`.
 pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtAuthzProvider> {
     let (address, timeout) = (spec.get("address"), spec.get("timeout"));
@@ -126,7 +150,13 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
     if fails_open.flag() {
         fails_open.warn_keep_checking("allows every request while the service is unavailable");
     }
-    let options = read_ext_authz_options(spec, FORWARDED_BODY_BYTES_MAX);
+    let mut options = read_ext_authz_options(spec, &["GRPC", "HTTP", "OPA"], FORWARDED_BODY_BYTES_MAX);
+    if spec.get("protocol").text() == Some("OPA") {
+        spec.get("grpc").reject_if_present("is for protocol GRPC only");
+        options.path_prefix = read_opa_path(&spec.get("opa").get("path"));
+    } else {
+        spec.get("opa").reject_if_present("is for protocol OPA only");
+    }
     if options.body_bytes_max > 0 {
         let text = "works only at an ingress; a sidecar denies the requests that this provider must decide";
         spec.get("forwardBody").warn_keep_checking(text);
@@ -137,4 +167,40 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
         timeout: wait,
         fails_open: fails_open.flag(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::rules::testing::assert_finding;
+
+    #[test]
+    fn provider_findings_name_the_field_and_the_fix() {
+        let rule = |path: &str| json!({"protocol": "OPA", "opa": {"path": path}});
+        let headers = json!({"allowedHeaders": ["x-*-id"]});
+        for (mut spec, verdict, path, fix) in [
+            (
+                rule("/v1/data/a/allow"),
+                "refused",
+                "spec.opa.path",
+                "envoy/authz/allow",
+            ),
+            (rule("data.a.allow"), "refused", "spec.opa.path", "slashes"),
+            (rule(""), "refused", "spec.opa.path", "slashes"),
+            (json!({"opa": {"path": "a"}}), "refused", "spec.opa", "OPA only"),
+            (
+                json!({"protocol": "OPA", "http": {"path": "/a"}}),
+                "refused",
+                "spec.http",
+                "HTTP only",
+            ),
+            (json!({"grpc": headers}), "warned", "spec.grpc.allowedHeaders[0]", "x-*"),
+        ] {
+            spec["address"] = json!("127.0.0.1:8181");
+            let mut object = json!({"apiVersion": "isthmus.dev/v1", "kind": "ExternalAuthorization", "spec": spec});
+            object["metadata"] = json!({"name": "opa", "namespace": "shop"});
+            assert_finding(&object, verdict, path, fix);
+        }
+    }
 }

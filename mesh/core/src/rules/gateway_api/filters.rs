@@ -172,7 +172,8 @@ fn read_mirror(field: &SpecField<'_>, own: &Namespace) -> Option<RequestMirror> 
 
 fn read_external_auth(field: &SpecField<'_>, own: &Namespace) -> Option<ExternalAuthFilter> {
     field.get("protocol").reject_if_absent("is missing; write GRPC or HTTP");
-    let options = read_ext_authz_options(field, u16::MAX.into());
+    // Not OPA: an older ingress would keep the route's last version, which may have no filter.
+    let options = read_ext_authz_options(field, &["GRPC", "HTTP"], u16::MAX.into());
     let backend = read_destination(&field.get("backendRef").required(), own)?;
     Some(ExternalAuthFilter::new(backend, options))
 }
