@@ -7,6 +7,7 @@ mod blocking;
 mod catalog;
 mod check;
 mod error;
+mod eureka;
 mod filter;
 mod json;
 mod local_address;
@@ -62,6 +63,7 @@ pub(crate) struct ConsulServer {
     config: ConsulConfig,
     deps: ConsulDeps,
     listener: TcpListener,
+    loopback: Arc<LoopbackListeners>,
     token: Option<String>,
     table: ServiceTable,
 }
@@ -76,6 +78,8 @@ impl ConsulServer {
         let listener = listen_tcp(config.listen).map_err(Error::for_listener("consul"))?;
         let table = store::load_registrations(proxy).await;
         proxy.registered = table.registered_services();
+        let loopback = LoopbackListeners::new(&deps, proxy.outbound.connections_max);
+        loopback.restore(proxy).await;
         let directory = ConsulDirectory {
             region: proxy.region.clone(),
             namespace: proxy.workload.namespace.clone(),
@@ -86,13 +90,14 @@ impl ConsulServer {
                 Some(_) => deps.pods.clone().in_pod(detect_ip_families()),
                 None => deps.pods.clone(),
             },
-            loopback: LoopbackListeners::new(&deps, proxy.outbound.connections_max),
+            loopback: loopback.clone(),
         };
         Ok(Some(Self {
             directory,
             config,
             deps,
             listener,
+            loopback,
             token,
             table,
         }))
@@ -111,6 +116,7 @@ impl ConsulServer {
             agent: ConsulAgent::new(Arc::clone(live), self.table, ports, deps.tasks.clone()),
             watcher: QueryWatcher::new(self.directory, deps.demand, services_max, blocked_max, &deps.metrics),
             contact: deps.contact,
+            loopback: self.loopback,
         });
         api.agent.carry_over();
         let server = Arc::new(ApiListener {
@@ -152,6 +158,8 @@ pub(crate) fn count_accepting_parsers(text: &str) -> usize {
         filter::RowFilter::parse(text).is_ok_and(|filter| filter.matches(&row).is_ok()),
         params.is_ok_and(|it| it.blocking().is_ok() && query::CatalogQuery::parse("catalog/nodes", &it, &own).is_ok()),
         mesh::consul::ConsulName::parse(text, &own).is_some(),
+        eureka::request::EurekaRoute::parse("PUT", text, text).is_ok(),
+        eureka::request::parse_instance("pay", text.as_bytes(), &own).is_ok(),
     ];
     accepted.into_iter().map(usize::from).sum()
 }

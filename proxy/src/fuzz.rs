@@ -61,7 +61,7 @@ pub fn rate_limit_call_length(body: &[u8]) -> Option<usize> {
     Some(prost::Message::encoded_len(&request))
 }
 
-/// Parses `text` as each part of a request to Consul's API, and returns how many parsers accept it.
+/// Parses `text` as each part of a request to Consul's or Eureka's API, and returns how many parsers accept it.
 #[must_use]
 pub fn consul_request(text: &str) -> usize {
     crate::consul::count_accepting_parsers(text)

@@ -81,7 +81,7 @@ pub fn fuzz_watch_update(data: &[u8]) {
     assert!(view.resources().count() < 1 << 20);
 }
 
-/// Parses a Consul registration, filter, query string and DNS name.
+/// Parses a Consul registration, filter, query string and DNS name, and a Eureka route and instance.
 pub fn fuzz_consul_request(data: &[u8]) {
     std::hint::black_box(decode_utf8(data).map(proxy::fuzz::consul_request));
 }

@@ -42,7 +42,7 @@ pub(crate) struct RunArgs {
     /// Forward a port on 127.0.0.1 to a service, for example db.shop:5432 or 15432:db.shop:5432; repeatable
     #[arg(long = "upstream", value_name = "[LOCAL_PORT:]SERVICE:PORT")]
     pub(crate) upstreams: Vec<UpstreamArg>,
-    /// Serve Consul's discovery API on 127.0.0.1, and set CONSUL_HTTP_ADDR [default: a free port]
+    /// Serve Consul's and Eureka's discovery APIs on 127.0.0.1, and set CONSUL_HTTP_ADDR [default: a free port]
     #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "0")]
     pub(crate) consul: Option<u16>,
     /// What Consul's API returns: loopback ports that lead through the mesh, or each instance's own address for a

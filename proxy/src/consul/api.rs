@@ -19,6 +19,7 @@ use super::{
     check::{CheckDefinition, parse_status},
     error::{ApiError, ApiResult},
     json::JsonFields,
+    loopback::LoopbackListeners,
     query::{CatalogQuery, QueryParams},
     registration::{Registration, require_own_namespace},
     service_table::UnlistedChecks,
@@ -65,6 +66,7 @@ pub(super) struct ConsulApi {
     pub(super) agent: Arc<ConsulAgent>,
     pub(super) watcher: QueryWatcher,
     pub(super) contact: Arc<RegistryConnectivity>,
+    pub(super) loopback: Arc<LoopbackListeners>,
 }
 
 impl ConsulApi {
@@ -211,18 +213,21 @@ impl ConsulApi {
 
     async fn register(&self, params: &QueryParams, body: &[u8]) -> ApiResult<()> {
         let (registration, checks) = Registration::parse(body, &self.watcher.directory.namespace)?;
-        let name = registration.name.clone();
         let unlisted = match params.flag("replace-existing-checks")? {
             Some(true) => UnlistedChecks::Remove,
             _ => UnlistedChecks::Keep,
         };
-        self.agent
-            .register(RegistrationRequest {
-                registration,
-                checks,
-                unlisted,
-            })
-            .await?;
+        self.register_and_wait(RegistrationRequest {
+            registration,
+            checks,
+            unlisted,
+        })
+        .await
+    }
+
+    pub(super) async fn register_and_wait(&self, request: RegistrationRequest) -> ApiResult<()> {
+        let name = request.registration.name.clone();
+        self.agent.register(request).await?;
         // The registration stands even if the view is late.
         let _ = tokio::time::timeout(VISIBILITY_WAIT, self.wait_until_visible(&name)).await;
         Ok(())

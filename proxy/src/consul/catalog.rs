@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     error::{ApiError, ApiResult},
+    eureka::listing::list_applications,
     query::{CatalogQuery, QueryScope, ResponseShape},
 };
 
@@ -47,6 +48,9 @@ pub(super) fn build_response(
     let mut directory = directory.clone();
     if query.is_remote {
         directory.addresses = AddressMode::Instance;
+    }
+    if query.is_eureka {
+        return list_applications(directory, view, services);
     }
     let builder = ResponseBuilder { query, directory, view };
     let mut rows = Vec::new();

@@ -24,6 +24,8 @@ pub(super) enum ApiError {
         "this route is not implemented: Isthmus serves only Consul's service discovery; use Consul or etcd for the rest"
     )]
     NotImplemented,
+    #[error("this route of Eureka's API is not implemented; see docs/guides/eureka.md for those that are")]
+    UnknownEurekaRoute,
     #[error("{0}")]
     Unavailable(String),
 }
@@ -51,7 +53,7 @@ impl ApiError {
             Self::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::Conflict(_) => StatusCode::CONFLICT,
             Self::TooManyQueries => StatusCode::TOO_MANY_REQUESTS,
-            Self::NotImplemented => StatusCode::NOT_IMPLEMENTED,
+            Self::NotImplemented | Self::UnknownEurekaRoute => StatusCode::NOT_IMPLEMENTED,
             Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }

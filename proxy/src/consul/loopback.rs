@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh::{
-    consul::LoopbackForwarder,
+    consul::{AddressMode, LoopbackForwarder},
     model::{Endpoint, View},
     net::listen::{BoundedAcceptor, listen_tcp},
     runtime::{
@@ -19,10 +19,16 @@ use mesh::{
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::ConsulDeps;
+use super::{ConsulDeps, store::save_file};
+use crate::config::Config;
 
 /// A small part of the ephemeral port range.
 const LISTENERS_MAX: usize = 2048;
+/// Name of the file in `data_dir`.
+const FILE_NAME: &str = "consul/ports.json";
+
+/// A target, one of its endpoints, and the port that forwards to it.
+type OpenPort = (SocketAddr, Arc<Endpoint>, u16);
 
 struct LoopbackListener {
     address: SocketAddr,
@@ -53,6 +59,8 @@ impl Drop for LoopbackListener {
 pub(super) struct LoopbackListeners {
     /// By target. A leaf lock.
     listeners: Mutex<HashMap<SocketAddr, LoopbackListener>>,
+    /// The ports in the file, by target. Held while it is written.
+    saved: tokio::sync::Mutex<HashMap<SocketAddr, u16>>,
     connections_max: usize,
     deps: ConsulDeps,
 }
@@ -62,24 +70,59 @@ impl LoopbackListeners {
     pub(super) fn new(deps: &ConsulDeps, connections_max: usize) -> Arc<Self> {
         let listeners = Arc::new(Self {
             listeners: Mutex::default(),
+            saved: tokio::sync::Mutex::default(),
             connections_max,
             deps: deps.clone(),
         });
         let (old, new) = (Arc::clone(&listeners), Arc::clone(&listeners));
-        let export = move || -> Vec<_> {
-            let open = old.listeners.lock();
-            open.iter()
-                .map(|(target, it)| (*target, Arc::clone(&it.endpoint), it.address.port()))
-                .collect()
-        };
-        carry_state("consul-loopback", export, move |open| {
-            for (target, endpoint, port) in open {
-                if let Err(error) = new.open(target, &endpoint, port) {
-                    warn!(%error, "cannot take over a loopback port");
-                }
-            }
-        });
+        carry_state(
+            "consul-loopback",
+            move || old.list_ports(None),
+            move |ports| new.reopen(ports),
+        );
         listeners
+    }
+
+    /// With a view, omits the ports that are obsolete in it.
+    fn list_ports(&self, view: Option<&View>) -> Vec<OpenPort> {
+        let open = self.listeners.lock();
+        open.iter()
+            .filter(|(target, it)| view.is_none_or(|view| !it.is_obsolete(**target, view)))
+            .map(|(target, it)| (*target, Arc::clone(&it.endpoint), it.address.port()))
+            .collect()
+    }
+
+    fn reopen(&self, ports: Vec<OpenPort>) {
+        for (target, endpoint, port) in ports {
+            if let Err(error) = self.open(target, &endpoint, port) {
+                warn!(%error, "cannot take over a loopback port");
+            }
+        }
+    }
+
+    /// Keeps the ports over any restart, for Eureka's clients, which take a minute to notice a new one.
+    pub(super) async fn save(&self, config: &Config) {
+        let mut saved = self.saved.lock().await;
+        let ports = self.list_ports(Some(&*self.deps.demand.views().load()));
+        let numbers: HashMap<_, _> = ports.iter().map(|(target, _, port)| (*target, *port)).collect();
+        if numbers != *saved {
+            match save_file(config.data_dir.join(FILE_NAME), ports).await {
+                Ok(()) => *saved = numbers,
+                Err(error) => warn!(%error, "cannot save {FILE_NAME} in data_dir; a restart will change the ports"),
+            }
+        }
+    }
+
+    /// Opens the saved ports. Without a readable file, clients get new ones with their next list.
+    pub(super) async fn restore(&self, config: &Config) {
+        if config
+            .consul
+            .as_ref()
+            .is_some_and(|it| it.addresses == AddressMode::Loopback)
+            && let Ok(bytes) = tokio::fs::read(config.data_dir.join(FILE_NAME)).await
+        {
+            self.reopen(serde_json::from_slice(&bytes).unwrap_or_default());
+        }
     }
 
     fn open(&self, target: SocketAddr, endpoint: &Arc<Endpoint>, port: u16) -> io::Result<SocketAddr> {

@@ -132,6 +132,8 @@ pub(super) struct CatalogQuery {
     pub(super) filter: Option<RowFilter>,
     /// Whether the client is on another host, where this proxy's addresses do not work.
     pub(super) is_remote: bool,
+    /// Asks for Eureka's applications in `scope`, instead of `shape`.
+    pub(super) is_eureka: bool,
 }
 
 impl CatalogQuery {
@@ -189,6 +191,7 @@ impl CatalogQuery {
             node_meta: texts("node-meta"),
             filter: params.filter()?,
             is_remote: false,
+            is_eureka: false,
         })
     }
 }

@@ -19,6 +19,9 @@ use crate::config::{Config, LocalService, RegisteredService};
 
 /// Fields without an effect here.
 const IGNORED_FIELDS: [&str; 4] = ["EnableTagOverride", "TaggedAddresses", "Locality", "Token"];
+/// The keys in `Meta` for the `app` and `vipAddress` of a Eureka instance, which need not be DNS labels.
+pub(super) const EUREKA_APP_KEY: &str = "isthmus-eureka-app";
+pub(super) const EUREKA_VIP_KEY: &str = "isthmus-eureka-vip";
 
 /// A service as the application registered it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,8 +129,13 @@ impl Registration {
         let consul = config.consul.as_ref();
         let shared = config.declared_services().find(|service| service.app.port() == port);
         let configured = shared.map(|it| it.protocol).or(consul.and_then(|it| it.protocol));
-        self.protocol = Some(configured.or(checked).unwrap_or(Protocol::Tcp));
-        self.metadata.port = Some(consul.and_then(|it| it.service_port).unwrap_or(port));
+        // Eureka's instances serve HTTP, often on random ports. One address must reach them all.
+        let (default_protocol, default_port) = match self.metadata.meta.contains_key(EUREKA_APP_KEY) {
+            true => (Protocol::Http, 80),
+            false => (Protocol::Tcp, port),
+        };
+        self.protocol = Some(configured.or(checked).unwrap_or(default_protocol));
+        self.metadata.port = Some(consul.and_then(|it| it.service_port).unwrap_or(default_port));
         if let Some(served) = self.to_service().served
             && let Some(other) = config.declared_services().find(|other| served.bypasses(other))
         {

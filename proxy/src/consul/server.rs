@@ -1,5 +1,5 @@
-//! The HTTP listener of Consul's API. Local programs may read and write, other hosts may read with the token, and web
-//! pages may do nothing.
+//! The HTTP listener of Consul's and Eureka's APIs. Local programs may read and write, other hosts may read with the
+//! token, and web pages may do nothing.
 
 use std::{
     convert::Infallible,
@@ -33,6 +33,7 @@ use super::{
     api::{ConsulApi, FIXED_INDEX, WriteRoute},
     blocking::QueryResult,
     error::{ApiError, ApiResult},
+    eureka::{api::BodyFormat, request::EurekaRoute},
     query::{QueryParams, percent_decode},
 };
 use crate::client::read_limited_body;
@@ -62,6 +63,17 @@ pub(super) enum ClientLocation {
 pub(super) enum ApiAccess {
     ReadOnly,
     ReadWrite,
+}
+
+impl ApiAccess {
+    fn require_write(self) -> ApiResult<()> {
+        match self {
+            Self::ReadWrite => Ok(()),
+            Self::ReadOnly => Err(ApiError::Forbidden(
+                "the token allows only reading; register on localhost".to_owned(),
+            )),
+        }
+    }
 }
 
 fn find_client_location(accepted: &AcceptedConnection) -> ClientLocation {
@@ -183,7 +195,7 @@ impl ApiListener {
     ) -> ApiResult<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         if access == ApiAccess::ReadOnly {
-            return Ok(self.build_response(self.handle(&head, Bytes::new(), access).await));
+            return self.dispatch(&head, Bytes::new(), access).await;
         }
         let body = timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX)).await;
         let incomplete = || ApiError::invalid("request body", "is incomplete or larger than 64 KiB");
@@ -192,10 +204,17 @@ impl ApiListener {
         tokio::select! {
             biased; // A change that ends after the handover has not reached the new process.
             () = HANDOVER.replaced.triggered() => {}
-            result = self.handle(&head, body.clone(), access) => return Ok(self.build_response(result)),
+            result = self.dispatch(&head, body.clone(), access) => return result,
         }
         let forwarded = Box::pin(forward_request(Request::from_parts(head, Full::new(body)), address)).await;
         forwarded.map_err(|error| ApiError::Unavailable(format!("the proxy has restarted: {error}; try again")))
+    }
+
+    async fn dispatch(&self, head: &Parts, body: Bytes, access: ApiAccess) -> ApiResult<Response<Full<Bytes>>> {
+        match head.uri.path().strip_prefix("/eureka/") {
+            Some(path) => Box::pin(self.handle_eureka(path, head, body, access)).await,
+            None => Ok(self.build_response(self.handle(head, body, access).await)),
+        }
     }
 
     async fn handle(&self, head: &Parts, body: Bytes, access: ApiAccess) -> QueryResult {
@@ -207,23 +226,69 @@ impl ApiListener {
             }
             return self.api.read(&route, &params, access == ApiAccess::ReadOnly).await;
         };
-        if access == ApiAccess::ReadOnly {
-            return Err(ApiError::Forbidden(
-                "the token allows only reading; register on localhost".to_owned(),
-            ));
-        }
+        access.require_write()?;
         if head.method != Method::PUT {
             return Err(ApiError::Method("PUT"));
         }
-        // A task finishes the write even if the client disconnects.
-        let (api, (sender, written)) = (Arc::clone(&self.api), oneshot::channel());
-        let tasks = &self.api.agent.tasks;
+        let api = Arc::clone(&self.api);
+        self.finish_write(async move { Box::pin(api.write(write, &params, &body)).await })
+            .await?;
+        Ok((FIXED_INDEX, Bytes::new()))
+    }
+
+    async fn handle_eureka(
+        &self,
+        path: &str,
+        head: &Parts,
+        body: Bytes,
+        access: ApiAccess,
+    ) -> ApiResult<Response<Full<Bytes>>> {
+        let mut accepted = head.headers.get_all(header::ACCEPT).iter();
+        let (format, content_type) = match accepted.any(|it| it.to_str().is_ok_and(|it| it.contains("json"))) {
+            true => (BodyFormat::Json, "application/json"),
+            false => (BodyFormat::Xml, "application/xml"),
+        };
+        let route = EurekaRoute::parse(head.method.as_str(), path, head.uri.query().unwrap_or_default())?;
+        let result = match route {
+            EurekaRoute::Read(read) => self.api.read_eureka(&read, format, access == ApiAccess::ReadOnly).await,
+            EurekaRoute::Write(write) => {
+                access.require_write()?;
+                let api = Arc::clone(&self.api);
+                let writing = async move { Box::pin(api.write_eureka(write, &body)).await };
+                self.finish_write(writing).await.map(|()| String::new())
+            }
+        };
+        let (status, text) = match result {
+            Ok(text) if head.method == Method::POST => (StatusCode::NO_CONTENT, text),
+            // Clients would try to read a body as an instance, and fail instead of registering again.
+            Err(ApiError::NotFound(..)) => (StatusCode::NOT_FOUND, String::new()),
+            other => (StatusCode::OK, other?),
+        };
+        Ok(self.count_response(status, content_type, Bytes::from(text)))
+    }
+
+    /// A task finishes the write even if the client disconnects.
+    async fn finish_write(&self, write: impl Future<Output = ApiResult<()>> + Send + 'static) -> ApiResult<()> {
+        let (tasks, (sender, written)) = (&self.api.agent.tasks, oneshot::channel());
         tasks.spawn_until_shutdown("consul-write", ExitPolicy::Ignore, async move {
-            let _ = sender.send(Box::pin(api.write(write, &params, &body)).await); // The client may be gone.
+            let _ = sender.send(write.await); // The client may be gone.
         });
         let stopping = |_| ApiError::Unavailable("the proxy is shutting down".to_owned());
-        written.await.map_err(stopping)??;
-        Ok((FIXED_INDEX, Bytes::new()))
+        written.await.map_err(stopping)?
+    }
+
+    /// Builds a response of either API, and counts it.
+    fn count_response(&self, status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Full<Bytes>> {
+        let help = "responses of the Consul API";
+        self.metrics
+            .counter("isthmus_consul_responses_total", help, &[("code", status.as_str())])
+            .increment(1);
+        let mut response = Response::new(Full::new(body));
+        *response.status_mut() = status;
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        response
     }
 
     fn build_response(&self, result: QueryResult) -> Response<Full<Bytes>> {
@@ -235,17 +300,11 @@ impl ApiListener {
                 (FIXED_INDEX, Bytes::from(format!("{error}\n"))),
             ),
         };
-        let help = "responses of the Consul API";
-        self.metrics
-            .counter("isthmus_consul_responses_total", help, &[("code", status.as_str())])
-            .increment(1);
         let contact = &self.api.contact;
         let age_ms = u64::try_from(contact.age(clock::wall()).unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
         let has_leader = if contact.is_connected() { "true" } else { "false" };
-        let mut response = Response::new(Full::new(body));
-        *response.status_mut() = status;
+        let mut response = self.count_response(status, content_type, body);
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         headers.insert("x-consul-index", HeaderValue::from(index));
         headers.insert("x-consul-knownleader", HeaderValue::from_static(has_leader));
         headers.insert("x-consul-lastcontact", HeaderValue::from(age_ms));

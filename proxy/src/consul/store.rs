@@ -1,8 +1,9 @@
 //! Keeps registrations across a restart of the proxy, because most applications register only when they start.
 
-use std::{fs::DirBuilder, io::ErrorKind, os::unix::fs::DirBuilderExt};
+use std::{fs::DirBuilder, io::ErrorKind, os::unix::fs::DirBuilderExt, path::PathBuf};
 
 use mesh::{net::own_address::is_own_address, ops::write_atomically};
+use serde::Serialize;
 use tracing::warn;
 
 use super::{local_address::is_listening, service_table::ServiceTable};
@@ -33,14 +34,17 @@ pub(super) async fn load_registrations(config: &Config) -> ServiceTable {
 }
 
 pub(super) async fn save_registrations(config: &Config, table: ServiceTable) -> std::io::Result<()> {
-    let file = config.data_dir.join(FILE_NAME);
+    save_file(config.data_dir.join(FILE_NAME), table).await
+}
+
+pub(super) async fn save_file(file: PathBuf, content: impl Serialize + Send + 'static) -> std::io::Result<()> {
     let write = move || {
         // Only the proxy may read the file: the headers of a check can hold a password.
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(file.with_file_name(""))?;
-        write_atomically(&file, &serde_json::to_vec(&table)?)
+        write_atomically(&file, &serde_json::to_vec(&content)?)
     };
     tokio::task::spawn_blocking(write).await?
 }

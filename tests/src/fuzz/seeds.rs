@@ -246,6 +246,8 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
             r#"not ("a" in Service.Tags or Service.Meta["b"] != `c`)"#,
             "index=1&wait=5s&tag=a%3Db&dc=us&passing",
             "_pay._v1.service.shop.ns.us.dc.consul",
+            "v2/apps/PAY/host%3Apay/status",
+            r#"{"instance":{"hostName":"a","port":{"$":80},"leaseInfo":{"durationInSecs":"9"},"metadata":{"b":1}}}"#,
         ]),
         "dns_name" => texts(&["pay.shop", "pay.shop.svc.clusterset.local.", "nameserver 192.0.2.1\n"]),
         "bundle" => {
