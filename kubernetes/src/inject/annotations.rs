@@ -14,6 +14,8 @@ use super::{
 pub(super) const INJECTED: &str = "isthmus.dev/injected";
 
 const SKIP_INBOUND: &str = "isthmus.dev/skip-inbound-ports";
+const CONSUL: &str = "isthmus.dev/consul";
+const EUREKA: &str = "isthmus.dev/eureka";
 
 /// Inbound ports excluded from capture.
 pub(super) enum SkippedInboundPorts {
@@ -60,7 +62,7 @@ pub(super) struct InjectOptions {
     /// `isthmus.dev/rate-limit-service`: whether the proxy serves Envoy's rate limit service. Default `disabled`.
     pub(super) serves_rate_limits: bool,
     pub(super) capture: CaptureOptions,
-    /// `isthmus.dev/consul`: whether the proxy serves Consul's API and names. Default false.
+    /// `isthmus.dev/consul` or `isthmus.dev/eureka`: whether the proxy serves their APIs. Default false.
     pub(super) serves_consul: bool,
     /// `isthmus.dev/consul-<key>`: settings of `[consul]`.
     pub(super) consul_settings: Vec<(&'static str, toml::Value)>,
@@ -89,7 +91,7 @@ impl InjectOptions {
             resources: resources.to_json(),
             serves_rate_limits: parse_switch(pod, "isthmus.dev/rate-limit-service")?,
             capture: CaptureOptions::from_annotations(pod)?,
-            serves_consul: parse_switch(pod, "isthmus.dev/consul")?,
+            serves_consul: parse_switch(pod, CONSUL)? || parse_switch(pod, EUREKA)?,
             consul_settings: parse_consul_settings(pod)?,
             log: parse_log_filter(pod, "isthmus.dev/log")?,
             spiffe: parse_switch(pod, "isthmus.dev/spiffe")?,
@@ -194,7 +196,15 @@ fn parse_consul_settings(pod: &Value) -> Result<Vec<(&'static str, toml::Value)>
     })?;
     let failover =
         parse_switch(pod, "isthmus.dev/consul-failover")?.then(|| ("consul.failover", toml::Value::from(true)));
-    Ok([addresses, forward, failover].into_iter().flatten().collect())
+    let listen = parse_switch(pod, EUREKA)?.then(|| ("consul.listen", toml::Value::from("127.0.0.1:8761")));
+    if listen.is_some() && parse_switch(pod, CONSUL)? {
+        return Err(InjectAnnotationError {
+            key: EUREKA,
+            value: "enabled".to_owned(),
+            remedy: "remove it; with isthmus.dev/consul, Eureka's API is at http://localhost:8500/eureka/",
+        });
+    }
+    Ok([addresses, forward, failover, listen].into_iter().flatten().collect())
 }
 
 fn parse_log_filter(pod: &Value, key: &'static str) -> Result<Option<String>, InjectAnnotationError> {

@@ -1,4 +1,5 @@
 mod clusters;
+mod eureka;
 mod pod_annotations;
 
 use std::{fs, path::PathBuf};
@@ -393,6 +394,7 @@ fn invalid_label_or_annotation_is_reported_by_key() {
         ("isthmus.dev/rate-limit-service", json!("yes")),
         ("isthmus.dev/consul-addresses", json!("real")),
         ("isthmus.dev/consul-dns-forward", json!("10.0.0.2")),
+        ("isthmus.dev/eureka", json!("yes")),
         ("isthmus.dev/skip-ports", json!("smtp")),
         ("isthmus.dev/skip-ports", json!("25,")),
         ("isthmus.dev/skip-ports", json!("70000")),
