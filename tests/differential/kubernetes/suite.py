@@ -11,6 +11,7 @@ from differential.kubernetes.namespace import Namespace
 from differential.kubernetes.scenarios import (
     admission,
     consul,
+    eureka,
     first_calls,
     guardrails,
     headless,
@@ -43,6 +44,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "pod-address": routing.call_pod_addresses,
     "headless": headless.call_headless,
     "consul": consul.register_pods,
+    "eureka": eureka.register_pods,
     "personal-data": personal_data.tag_services,
     "mixed": membership.mix_pods,
     "last-sidecar": membership.remove_last_sidecar,

@@ -47,7 +47,7 @@ EVENTS = {
 REASONS = {
     "part of every event": "dns doctor egress-gateway",
     "needs Kubernetes": "cni ingress-kubernetes kind-lab kubernetes kubernetes-backups kubernetes-roles pod-addresses",
-    "needs software that another suite has": "clustered-stores consul oidc rate-limit-service spiffe",
+    "needs software that another suite has": "clustered-stores consul eureka oidc rate-limit-service spiffe",
     "has a suite of its own": "gitops multiple-active public-dns single-writer switch-regions",
     "changes no running deployment": "README dashboard grafana install migrate run-an-application sizing",
     "needs more load or a slower disk than this has": "connections-refused disk-slow memory-near-limit queue-full",

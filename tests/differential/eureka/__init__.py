@@ -1,0 +1,1 @@
+"""Tests Eureka's API with its Spring, Python and JavaScript clients."""
