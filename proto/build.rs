@@ -7,11 +7,12 @@ mod default_methods;
 #[path = "build/samples.rs"]
 mod samples;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "isthmus/registry/v1/resource.proto",
     "isthmus/registry/v1/registry.proto",
     "isthmus/registry/v1/pod_address.proto",
     "isthmus/registry/v1/rate_limit.proto",
+    "isthmus/registry/v1/jwt_svid.proto",
     "isthmus/federation/v1/drill_traffic.proto",
     "isthmus/federation/v1/what_if_query.proto",
     "isthmus/federation/v1/federation.proto",

@@ -12,6 +12,7 @@ mod tls;
 pub mod token;
 mod verified_peer;
 mod verify;
+mod web_certificate;
 
 pub use application::{APPLICATION_UNIT, is_application_certificate};
 #[doc(hidden)]
@@ -28,6 +29,8 @@ pub use token::{JoinToken, TokenError, TokenKind, TokenSecret};
 pub use verified_peer::VerifiedPeer;
 pub(crate) use verify::leaf_validity;
 pub use verify::{CertVerifyError, PeerSide, leaf_dns_name, leaf_expiry, peer_spiffe_id, validate_leaf_cert};
+#[doc(hidden)]
+pub use web_certificate::WebCertificate;
 
 #[doc(hidden)]
 pub use crate::compat::identity::*;

@@ -11,6 +11,8 @@ mod settings;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+#[doc(hidden)]
+pub use application::call_registry;
 pub use application::request_application_svid;
 pub use error::ObtainIdentityError;
 #[doc(hidden)]
@@ -227,12 +229,12 @@ async fn request_certificate(
     Ok(IssuedSvid { svid, bundles })
 }
 
-async fn call_any_node<F: Future<Output = Result<Response<pb::IssueReply>, Status>>>(
+async fn call_any_node<R, F: Future<Output = Result<Response<R>, Status>>>(
     nodes: &RegistryNodes,
     credentials: &ClientCredentials,
     domain: &TrustDomain,
     issue: impl Clone + FnOnce(Channel) -> F,
-) -> Result<pb::IssueReply, CertIssueError> {
+) -> Result<R, CertIssueError> {
     if let ClientCredentials::Identity(identity) = credentials
         && let Some(channel) = nodes.open_channel(identity)
         && let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT / 2, issue.clone()(channel)).await

@@ -173,6 +173,7 @@ async fn assemble_node(
     ExtendedConfig {
         base: config,
         public_dns,
+        jwt,
     }: ExtendedConfig,
     record: NodeMetadata,
     check: ReplicaCheck,
@@ -249,6 +250,7 @@ async fn assemble_node(
         redirects_pods: Default::default(),
         has_outdated_verifiers: Default::default(),
         public_dns: Default::default(),
+        jwt_issuer: jwt,
         addresses: OnceLock::new(),
         diagnose_permits: Arc::new(Semaphore::new(api::DIAGNOSES_MAX)),
     });

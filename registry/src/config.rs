@@ -1,6 +1,7 @@
 //! Validated configuration of a registry node. Parsing reports all errors at once, each with its key and a fix. Does no
 //! I/O. Every default is documented on its field.
 
+mod jwt;
 mod limits;
 mod signer;
 
@@ -19,6 +20,7 @@ use mesh::{
     ops::{ConfigErrors, ConfigSection},
 };
 
+pub(crate) use self::jwt::JwtIssuerConfig;
 pub use self::{
     limits::LimitConfig,
     signer::{SignerBackend, SignerConfig},
@@ -175,6 +177,8 @@ pub struct ExtendedConfig {
     pub base: Config,
     /// `[public_dns]`: the public zone. Off by default.
     pub public_dns: Option<PublicDnsConfig>,
+    /// `[jwt]`: the OpenID Connect issuer of JWT-SVIDs. None by default.
+    pub(crate) jwt: Option<JwtIssuerConfig>,
 }
 
 impl ExtendedConfig {
@@ -184,14 +188,21 @@ impl ExtendedConfig {
         let public_dns = read_section(&file, "public_dns", |section| {
             file.has("public_dns").then(|| PublicDnsConfig::read(section))?
         });
+        let jwt = read_section(&file, "jwt", |section| {
+            file.has("jwt").then(|| JwtIssuerConfig::read(section))?
+        });
         let base = Config::read(file)?;
-        Ok(Self { base, public_dns })
+        Ok(Self { base, public_dns, jwt })
     }
 }
 
 impl From<Config> for ExtendedConfig {
     fn from(base: Config) -> Self {
-        Self { base, public_dns: None }
+        Self {
+            base,
+            public_dns: None,
+            jwt: None,
+        }
     }
 }
 

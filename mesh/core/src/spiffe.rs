@@ -5,6 +5,8 @@ mod bundle;
 mod id;
 mod jwks;
 pub mod jwt;
+#[doc(hidden)]
+pub mod jwt_svid;
 mod pod_sni;
 mod revocation;
 pub mod sni;

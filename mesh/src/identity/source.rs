@@ -138,7 +138,9 @@ impl LocalIdentity {
         }
     }
 
-    pub(crate) fn find_revocation(&self, id: &SpiffeId, name: Option<&str>) -> Option<RevocationId> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn find_revocation(&self, id: &SpiffeId, name: Option<&str>) -> Option<RevocationId> {
         self.0.trust.revocations.load().find(id, name)
     }
 

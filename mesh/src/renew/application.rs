@@ -1,9 +1,9 @@
-//! Requests the SVID that a proxy hands to its application.
+//! Requests the SVIDs that a proxy hands to its application.
 
 use proto::registry::v1::{self as pb, application_certificates_client::ApplicationCertificatesClient};
-use tonic::transport::Channel;
+use tonic::{Code, Response, Status, transport::Channel};
 
-use super::call_any_node;
+use super::{call_any_node, error::CertIssueError};
 use crate::{
     identity::{KeyRequest, LocalIdentity, Svid},
     net::nodes::RegistryNodes,
@@ -17,9 +17,24 @@ pub async fn request_application_svid(identity: &LocalIdentity, nodes: &Registry
         ..pb::IssueRequest::default()
     };
     let issue = |channel: Channel| async move { ApplicationCertificatesClient::new(channel).issue(request).await };
-    let credentials = identity.clone().into();
-    let reply = Box::pin(call_any_node(nodes, &credentials, &identity.trust_domain(), issue)).await;
-    let chain = reply.map_err(|error| error.to_string())?.chain;
+    let reply = call_registry(identity, nodes, issue).await;
+    let chain = reply.map_err(|status| status.message().to_owned())?.chain;
     key.complete(chain.iter().map(|der| der.to_vec()).collect())
         .map_err(|error| error.to_string())
+}
+
+/// Makes a call on any node. The error is `PERMISSION_DENIED` if the workload is refused, and otherwise `UNAVAILABLE`.
+pub async fn call_registry<R, F: Future<Output = Result<Response<R>, Status>>>(
+    identity: &LocalIdentity,
+    nodes: &RegistryNodes,
+    call: impl Clone + FnOnce(Channel) -> F,
+) -> Result<R, Status> {
+    let credentials = identity.clone().into();
+    let reply = Box::pin(call_any_node(nodes, &credentials, &identity.trust_domain(), call)).await;
+    reply.map_err(|error| match &error {
+        CertIssueError::Status(status) if status.code() == Code::PermissionDenied => {
+            Status::permission_denied(error.to_string())
+        }
+        _ => Status::unavailable(error.to_string()),
+    })
 }

@@ -1,9 +1,10 @@
 //! `isthmus.registry.v1.ApplicationCertificates`: issues the marked SVID that a proxy hands to its application.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mesh::{
-    identity::APPLICATION_UNIT,
+    identity::{APPLICATION_UNIT, SpiffeId},
+    model::Timestamp,
     net::grpc::{CertificateExpiry, CertificateStart, GrpcCaller},
     runtime::clock,
 };
@@ -40,24 +41,36 @@ impl ApplicationCertificateApi {
         if level < needs {
             return Err(ProposeError::Level { needs, level }.into());
         }
-        let caller = GrpcCaller::from_request(request);
-        let Some((id, name)) = caller.and_then(|caller| caller.id.as_ref().zip(caller.name.as_deref())) else {
-            return Err(RegistryApiError::NotAllowed {
-                caller: caller.and_then(|caller| caller.id.clone()),
-                needs: "a certificate with a workload ID",
-            });
-        };
-        let remaining = remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
-        let start = request.extensions().get::<CertificateStart>().map(|start| start.0);
-        super::oidc::check_application_certificate(&state, id, start.unwrap_or_default())?;
-        let (csr, lifetime) = (&request.get_ref().csr, self.0.certificate_lifetime(id));
+        let (id, name, lifetime_max) = authorize_application(&self.0, request, now)?;
+        let (csr, lifetime) = (
+            &request.get_ref().csr,
+            self.0.certificate_lifetime(id).min(lifetime_max),
+        );
         let mut subject = CertificateSubject::new(id, Some(name));
         subject.unit = Some(APPLICATION_UNIT);
-        // Where renewal needs a token, the application's access must not outlast its proxy's.
-        let needs_token = super::oidc::check_self_renewal(&self.0, id, start.unwrap_or_default()).is_err();
-        let lifetime = if needs_token { lifetime.min(remaining) } else { lifetime };
         let reply = sign_csr(&state, csr, subject, lifetime, now)?;
         info!(%id, workload = name, not_after = reply.not_after_ms, "application certificate issued");
         Ok(reply)
     }
+}
+
+/// Returns the caller's SPIFFE ID and workload ID, and the longest lifetime of a credential for its application.
+pub(super) fn authorize_application<'a, T>(
+    context: &NodeContext,
+    request: &'a Request<T>,
+    now: Timestamp,
+) -> ApiResult<(&'a SpiffeId, &'a str, Duration)> {
+    let caller = GrpcCaller::from_request(request);
+    let Some((id, name)) = caller.and_then(|caller| caller.id.as_ref().zip(caller.name.as_deref())) else {
+        return Err(RegistryApiError::NotAllowed {
+            caller: caller.and_then(|caller| caller.id.clone()),
+            needs: "a certificate with a workload ID",
+        });
+    };
+    let remaining = remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
+    let start = request.extensions().get::<CertificateStart>().map(|start| start.0);
+    super::oidc::check_application_certificate(&context.replica.state(), id, start.unwrap_or_default())?;
+    // Where renewal needs a token, the application's access must not outlast its proxy's.
+    let needs_token = super::oidc::check_self_renewal(context, id, start.unwrap_or_default()).is_err();
+    Ok((id, name, if needs_token { remaining } else { Duration::MAX }))
 }

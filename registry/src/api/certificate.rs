@@ -348,7 +348,7 @@ pub(super) fn sign_csr(
     })
 }
 
-fn load_issuing_ca(state: &CatalogState) -> ApiResult<IssuingCa> {
+pub(super) fn load_issuing_ca(state: &CatalogState) -> ApiResult<IssuingCa> {
     let (Some(record), Some(bundle)) = (state.authority(), state.own_bundle()) else {
         return Err(RegistryApiError::Empty);
     };

@@ -60,6 +60,8 @@ const WATCH: &str = "/isthmus.registry.v1.Watch/Subscribe";
 const COUNT_LIMITS: &str = "/isthmus.registry.v1.RateLimits/Count";
 /// That allowance as a multiple of `limits.calls_per_caller`. One peer forwards the calls of all its proxies.
 const COUNT_LIMITS_FACTOR: f64 = 10.0;
+/// Applications cause the calls of this service, so it has a separate allowance too.
+const JWT_SVIDS: &str = "/isthmus.registry.v1.JwtSvids/";
 
 /// What limits are tracked by: the SPIFFE ID or, without one, the source address.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -109,6 +111,7 @@ pub(crate) struct AdmissionInterceptor {
     limits: LimitConfig,
     calls: SharedCallerLimits,
     count_calls: SharedCallerLimits,
+    jwt_calls: SharedCallerLimits,
     connections: SharedCallerLimits,
     /// What is left of `limits.connections`.
     room: Arc<Semaphore>,
@@ -131,6 +134,7 @@ impl AdmissionInterceptor {
             limits,
             calls: SharedCallerLimits::default(),
             count_calls: SharedCallerLimits::default(),
+            jwt_calls: SharedCallerLimits::default(),
             connections: SharedCallerLimits::default(),
             room: Arc::new(Semaphore::new(limits.connections)),
             quorum,
@@ -243,10 +247,13 @@ impl CallInterceptor for AdmissionInterceptor {
         if id.is_some() && RENEWALS.contains(&method) {
             limits.held_max = limits.held_max.saturating_add(RESERVED_RENEWALS);
         }
+        let is_jwt = method.starts_with(JWT_SVIDS);
         let calls = if method == COUNT_LIMITS && authorization.is_ok() {
             limits.per_second *= COUNT_LIMITS_FACTOR;
             limits.burst *= COUNT_LIMITS_FACTOR;
             &self.count_calls
+        } else if is_jwt && authorization.is_ok() {
+            &self.jwt_calls
         } else {
             &self.calls
         };
@@ -263,7 +270,7 @@ impl CallInterceptor for AdmissionInterceptor {
             Status::from(RegistryApiError::MethodDenied(denied))
         })?;
         // Other calls either need a quorum, or ask for this node's own state.
-        if *self.quorum.borrow() == QuorumState::CutOff && (method == WATCH || RENEWALS.contains(&method)) {
+        if *self.quorum.borrow() == QuorumState::CutOff && (method == WATCH || is_jwt || RENEWALS.contains(&method)) {
             return Err(RegistryApiError::CutOff.into());
         }
         if who == CallerRole::Newcomer {
@@ -320,6 +327,17 @@ mod tests {
             .last()
             .expect("a burst of 10");
         assert!(refused.message().contains("limits.newcomer_calls"), "{refused}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_for_tokens_do_not_starve_renewals() {
+        let door = build_test_interceptor("calls_per_caller = 5");
+        let (pay, method) = (
+            build_test_caller("spiffe://eu/ns/shop/sa/pay"),
+            format!("{JWT_SVIDS}Issue"),
+        );
+        assert_eq!((0..20).filter(|_| door.call(&pay, &method).is_ok()).count(), 10);
+        assert!(door.call(&pay, ISSUE).is_ok());
     }
 
     #[tokio::test(start_paused = true)]

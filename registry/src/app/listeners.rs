@@ -4,7 +4,7 @@ use std::{error::Error, net::SocketAddr, sync::Arc};
 
 use mesh::{
     dns,
-    identity::ClientAuth,
+    identity::{ClientAuth, WebCertificate},
     model::Locality,
     net::{
         grpc::{self, GrpcServerOptions},
@@ -17,7 +17,7 @@ use proto::{
     admin::v1::admin_server::AdminServer,
     registry::v1::{
         application_certificates_server::ApplicationCertificatesServer, certificates_server::CertificatesServer,
-        pod_addresses_server::PodAddressesServer, register_server::RegisterServer,
+        jwt_svids_server::JwtSvidsServer, pod_addresses_server::PodAddressesServer, register_server::RegisterServer,
     },
 };
 use tokio::net::TcpListener;
@@ -138,16 +138,25 @@ impl BoundListeners {
             context.tasks.spawn(name, ExitPolicy::StopProcess, served);
         }
         if let Some(listener) = self.bundle {
-            let routes = api::build_bundle_router(Arc::clone(context));
-            let (tls, stop) = (
-                context.identity.public_server_config(),
-                context.tasks.shutdown().clone(),
-            );
-            let served = mesh::admin::serve_https(listener, tls, routes, stop);
-            context.tasks.spawn("bundle", ExitPolicy::StopProcess, served);
+            serve_bundle_endpoint(context, listener)?;
         }
         Ok(addresses)
     }
+}
+
+fn serve_bundle_endpoint(context: &Arc<NodeContext>, listener: TcpListener) -> Result<(), RegistryNodeError> {
+    let (mut tls, tasks) = (context.identity.public_server_config(), &context.tasks);
+    if let Some(issuer) = &context.jwt_issuer
+        && let Some(files) = issuer.tls_files.clone()
+    {
+        let certificate = WebCertificate::install(Arc::make_mut(&mut tls), issuer.host.clone(), files);
+        let certificate = certificate.map_err(wrap_listen_error("listen.bundle with jwt.certificate"))?;
+        tasks.spawn_until_shutdown("jwt-certificate", ExitPolicy::StopProcess, certificate.keep_reloaded());
+    }
+    let routes = api::build_bundle_router(Arc::clone(context));
+    let served = mesh::admin::serve_https(listener, tls, routes, tasks.shutdown().clone());
+    tasks.spawn("bundle", ExitPolicy::StopProcess, served);
+    Ok(())
 }
 
 fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, leases: ingest::LocalLeases) -> Routes {
@@ -177,6 +186,7 @@ fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, lease
         .max_encoding_message_size(mesh::limits::ADMIN_RESPONSE_BYTES_MAX);
     let certificates = CertificatesServer::new(CertificateApi(Arc::clone(context)));
     let applications = ApplicationCertificatesServer::new(api::ApplicationCertificateApi(Arc::clone(context)));
+    let jwt_svids = JwtSvidsServer::new(api::JwtSvidApi(Arc::clone(context)));
     let pod_addresses = PodAddressesServer::new(PodAddressApi {
         networks: Default::default(),
         cluster: context.config.node.cluster.clone(),
@@ -185,6 +195,7 @@ fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, lease
     Routes::new(RegisterServer::new(RegisterApi(agents, Arc::clone(context))).max_decoding_message_size(message_bytes))
         .add_service(certificates.max_decoding_message_size(message_bytes))
         .add_service(applications.max_decoding_message_size(message_bytes))
+        .add_service(jwt_svids.max_decoding_message_size(message_bytes))
         .add_service(pod_addresses.max_decoding_message_size(message_bytes))
         .add_service(admin)
         .add_service(api::serve_histories(context))

@@ -5,6 +5,7 @@ pub mod attest;
 mod certificate;
 pub(crate) mod external;
 mod issue;
+pub(crate) mod jwt_keys;
 #[doc(hidden)]
 pub mod oidc;
 pub mod pods;

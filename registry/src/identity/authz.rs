@@ -151,6 +151,10 @@ macro_rules! with_grpc_methods {
             "registry.v1.ApplicationCertificates" {
                 "Issue" [Workload] "only its own identity, marked so that registries refuse it";
             }
+            "registry.v1.JwtSvids" {
+                "Issue" [Workload] "only its own identity, marked so that registries refuse it";
+                "GetKeys" [Workload] "public keys";
+            }
             "registry.v1.Certificates" {
                 "Issue" [Newcomer Workload Gateway Reader]
                     "its token's identity, or a renewal of its own; for a workload, only its own name";

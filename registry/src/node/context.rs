@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 
 use crate::{
-    config::Config,
+    config::{Config, JwtIssuerConfig},
     discovery::registration::{DuplicateIdDetector, LostClients},
     error::RegistryApiError,
     federation::{self, FederationHandle},
@@ -50,6 +50,7 @@ pub(crate) type NodeConnections = Mutex<BTreeMap<String, AdminClient<Channel>>>;
 /// The components and state shared across a registry node.
 pub(crate) struct NodeContext {
     pub(crate) config: Config,
+    pub(crate) jwt_issuer: Option<JwtIssuerConfig>,
     pub(crate) trust_domain: TrustDomain,
     pub(crate) node: NodeId,
     pub(crate) identity: LocalIdentity,

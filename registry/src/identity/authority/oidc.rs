@@ -7,6 +7,7 @@ use mesh::{
     identity::{
         TrustDomain,
         jwt::{JwtError, KeySet, hash_to_base64url},
+        jwt_svid::WORKLOAD_CLAIM,
     },
     model::Timestamp,
     rules::oidc::{OidcBinding, OidcIssuer, RequiredClaim},
@@ -153,6 +154,13 @@ impl VerifiedClaims {
 
     /// Checks that the token was made for this region and this kind of caller.
     fn check_purpose(&self, issuer: &OidcIssuer, caller: OidcCaller<'_>, now: f64) -> Result<(), OidcError> {
+        // An application chooses its token's audience, and must not obtain a proxy's certificate with it.
+        if self.0.contains_key(WORKLOAD_CLAIM) {
+            return Err(claim_error(
+                WORKLOAD_CLAIM,
+                "marks an application's JWT-SVID, which registries refuse",
+            ));
+        }
         for claim in ["exp", "sub"] {
             self.text(&[claim])
                 .filter(|it| !it.is_empty())

@@ -14,6 +14,7 @@ use super::{
     AuthorityError, IssuingCa,
     certificate::{self, CaCertificate, ROOT_LIFETIME, backdate_for_skew, parse_ca_key},
     issue::missing_certificate_error,
+    jwt_keys::build_renewal_serial,
 };
 use crate::store::catalog::AuthorityRecord;
 
@@ -56,24 +57,32 @@ impl RootCa {
 
     /// Creates an issuing certificate with a new key, valid for one year. Fails if the root has expired.
     pub fn create_issuing_ca(&self, now: Timestamp) -> Result<IssuingCa, AuthorityError> {
-        self.renew_issuing_ca(now, now)
+        self.renew_issuing_ca(now, None)
     }
 
-    /// Creates an issuing CA that does not end before the `current_end`, even if the clock is far behind.
-    pub(crate) fn renew_issuing_ca(&self, now: Timestamp, current_end: Timestamp) -> Result<IssuingCa, AuthorityError> {
+    /// Creates an issuing CA that does not end before the `current` one, even if the clock is far behind.
+    pub(crate) fn renew_issuing_ca(
+        &self,
+        now: Timestamp,
+        current: Option<&AuthorityRecord>,
+    ) -> Result<IssuingCa, AuthorityError> {
         if now >= self.not_after {
             let (domain, not_after) = (self.domain.clone(), self.not_after);
             return Err(AuthorityError::Expired { domain, not_after });
         }
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(AuthorityError::Sign)?;
+        let current_end = current.map_or(now, |it| it.not_after);
         let not_after = now.plus(ISSUING_LIFETIME).max(current_end).min(self.not_after);
-        let params = certificate::build_ca_params(
+        let mut params = certificate::build_ca_params(
             "issuing",
             &self.region,
             &self.domain,
             0,
             backdate_for_skew(now)..not_after,
         )?;
+        if let Some(current) = current {
+            params.serial_number = Some(build_renewal_serial(&current.key, &key.serialize_der()).into());
+        }
         let root = Issuer::from_ca_cert_der(&self.certificate, &self.key).map_err(AuthorityError::Sign)?;
         let certificate = params.signed_by(&key, &root).map_err(AuthorityError::Sign)?;
         let record = AuthorityRecord {

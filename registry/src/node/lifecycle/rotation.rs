@@ -243,8 +243,8 @@ impl CaRotationTask {
         let root = RootCa::from_pem(&pem, region, domain)?;
         let is_anchor = |bundle: &Arc<TrustBundle>| bundle.anchors().any(|der| der == *root.certificate());
         if state.own_bundle().is_some_and(is_anchor) {
-            let current_end = state.authority().map(|it| it.not_after).unwrap_or_default();
-            let authority = root.renew_issuing_ca(self.clock.wall(), current_end)?.to_record();
+            let current = state.authority().map(Arc::as_ref);
+            let authority = root.renew_issuing_ca(self.clock.wall(), current)?.to_record();
             let command = CatalogCommand::PutAuthority(authority);
             self.home.propose(command).await?.into_result()?;
         }

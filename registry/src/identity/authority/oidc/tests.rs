@@ -72,6 +72,19 @@ impl TestIssuer {
 }
 
 #[test]
+fn jwt_svid_is_refused_even_with_a_binding() {
+    let (world, domain) = (TestIssuer::new(true), TrustDomain::parse("eu").unwrap());
+    let machine = OidcCaller::Machine {
+        domain: &domain,
+        workload: Some("i-1"),
+    };
+    for caller in [machine, PERSON] {
+        world.check(caller, &json!({}), "granted");
+        world.check(caller, &json!({"isthmus_workload": "web-1"}), "JWT-SVID");
+    }
+}
+
+#[test]
 fn refusal_of_a_machine_names_the_claim() {
     let (world, domain, workload) = (TestIssuer::new(false), &parse_id("eu"), Some("i-1"));
     for (changes, expected) in [
