@@ -26,6 +26,13 @@ pub fn rewrite_authority(data: &[u8], chunk_bytes: usize) -> Vec<u8> {
     bytes
 }
 
+/// Decodes a JWT request of the Workload API, and returns the length of its known fields.
+#[doc(hidden)]
+#[must_use]
+pub fn jwt_request_length(message: &[u8]) -> Option<usize> {
+    crate::spiffe::jwt::decoded_request_length(&crate::http::grpc::encode_grpc_frame(message))
+}
+
 /// Returns a request's authority from its target and `Host` header, or `None` if it is rejected.
 ///
 /// # Panics

@@ -1,8 +1,9 @@
 //! Gives the application an X509-SVID and the trust bundles, through the SPIFFE Workload API and as files. The key is
-//! not the proxy's own.
+//! not the proxy's own. The API also serves JWT-SVIDs.
 
 mod credentials;
 mod files;
+pub(crate) mod jwt;
 mod messages;
 mod renewal;
 mod server;
@@ -48,6 +49,7 @@ pub(crate) fn start_spiffe(config: &SpiffeConfig, deps: &SpiffeDeps<'_>) -> Resu
         let listener = server::bind_socket(path, config.access).map_err(|source| failed("socket", path, source))?;
         let server = server::WorkloadApiServer {
             credentials,
+            jwts: jwt::JwtSource::start(deps.identity, deps.nodes, deps.metrics, tasks),
             users: config.users.clone(),
             tasks: tasks.clone(),
             metrics: deps.metrics.clone(),

@@ -406,6 +406,7 @@ pub fn fuzz_http1_response(data: &[u8]) {
 pub fn fuzz_workload_api(data: &[u8]) {
     let rewritten = proxy::fuzz::rewrite_authority(data, usize::MAX);
     assert_eq!(proxy::fuzz::rewrite_authority(&rewritten, 1), rewritten);
+    assert!(proxy::fuzz::jwt_request_length(data).is_none_or(|length| length <= data.len()));
 }
 
 /// Parses proxy-to-proxy frames. The result must not depend on where the input is split.

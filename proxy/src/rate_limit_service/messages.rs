@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 
-use crate::http::grpc::encode_grpc_frame;
+use crate::{http::grpc::encode_grpc_frame, local_grpc::decode_unary_request};
 
 /// Maximum descriptors and entries in a call. Decoded, an empty one is 30 times as large as on the wire.
 const ITEMS_MAX: usize = 16_384;
@@ -101,19 +101,12 @@ pub(super) struct DescriptorStatus {
 
 /// Decodes the body of a unary gRPC call.
 pub(crate) fn decode_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
-    match body.split_first_chunk::<5>() {
-        Some((&[0, length @ ..], message)) if u32::from_be_bytes(length) as usize == message.len() => {
-            let invalid = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
-            let entries = EntryCount::decode(message).map_err(invalid)?.merged.entries;
-            if DescriptorCount::decode(message).map_err(invalid)?.descriptors.len() + entries.len() > ITEMS_MAX {
-                let text = format!("a call may have at most {ITEMS_MAX} descriptors and entries");
-                return Err(Status::invalid_argument(text));
-            }
-            RateLimitRequest::decode(message).map_err(invalid)
-        }
-        Some((&[1, ..], _)) => Err(Status::unimplemented("compressed messages are not supported")),
-        _ => Err(Status::invalid_argument("the body is not one gRPC message")),
+    let entries = decode_unary_request::<EntryCount>(body)?.merged.entries;
+    if decode_unary_request::<DescriptorCount>(body)?.descriptors.len() + entries.len() > ITEMS_MAX {
+        let text = format!("a call may have at most {ITEMS_MAX} descriptors and entries");
+        return Err(Status::invalid_argument(text));
     }
+    decode_unary_request(body)
 }
 
 /// Encodes the body of a unary gRPC call.

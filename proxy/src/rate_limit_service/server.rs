@@ -3,8 +3,8 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{Stream, stream};
-use http::{HeaderMap, HeaderValue, Request};
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use hyper::{body::Incoming, server::conn::http2};
 use mesh::{
@@ -16,7 +16,7 @@ use mesh::{
     runtime::{ExitPolicy, HyperExecutor, TaskSupervisor},
     subscribe::ViewReader,
 };
-use tonic::Status;
+use tonic::{Status, body::Body};
 use tracing::{debug, info};
 
 use super::{
@@ -24,7 +24,10 @@ use super::{
     messages::{decode_request, encode_frame},
     stats::warn_throttled,
 };
-use crate::{http::grpc, local_grpc::serve_local_grpc};
+use crate::{
+    http::grpc,
+    local_grpc::{build_grpc_response, serve_local_grpc},
+};
 
 const NAME: &str = "rate-limit-service";
 const SHOULD_RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -84,13 +87,16 @@ impl RateLimitServer {
         }
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<impl Stream<Item = Frame<Bytes>>, Status> {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let frame = self.call(request).await.inspect_err(|status| {
             self.service.stats.failed.increment(1);
             warn_throttled(&self.service.stats.error_warning, status.message());
         })?;
         let trailers = HeaderMap::from_iter([(grpc::STATUS, HeaderValue::from_static("0"))]);
-        Ok(stream::iter([Frame::data(frame), Frame::trailers(trailers)]))
+        Ok(build_grpc_response(stream::iter([
+            Frame::data(frame),
+            Frame::trailers(trailers),
+        ])))
     }
 
     async fn call(&self, request: Request<Incoming>) -> Result<Bytes, Status> {

@@ -1,10 +1,13 @@
 //! Serves the SPIFFE Workload API on a Unix socket.
 
-use std::{fs, io, os::unix::fs::FileTypeExt, path::Path, time::Duration};
+use std::{fs, io, os::unix::fs::FileTypeExt, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
-use http::{HeaderMap, Request};
+use futures_util::{
+    StreamExt,
+    stream::{self, FuturesUnordered},
+};
+use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use hyper::{body::Incoming, server::conn::http2};
 use mesh::{
@@ -20,20 +23,26 @@ use tokio::{
     sync::watch,
 };
 use tokio_stream::wrappers::WatchStream;
-use tonic::{Code, Status};
+use tonic::{Status, body::Body};
 use tracing::{debug, warn};
 
-use super::{FileAccess, credentials::ApplicationCredentials, files, messages};
+use super::{
+    FileAccess,
+    credentials::ApplicationCredentials,
+    files,
+    jwt::{self, JwtSource},
+    messages,
+};
 use crate::{
     http::grpc::{encode_grpc_frame, set_grpc_status},
-    local_grpc::serve_local_grpc,
+    local_grpc::{build_grpc_response, serve_local_grpc},
 };
 
 /// Enough for an application with one connection for each worker process.
 const CONNECTIONS_MAX: usize = 1_024;
 const STREAMS_MAX: u32 = 32;
 const BACKLOG: u32 = 128;
-const SERVED: &str = "this socket serves only FetchX509SVID and FetchX509Bundles of the SPIFFE Workload API";
+const SERVED: &str = "this socket serves only the X.509 and JWT methods of the SPIFFE Workload API";
 /// The X.509 requests are empty; the others carry at most a token.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// Keeps a lack of file descriptors from using up the CPU.
@@ -65,6 +74,7 @@ pub(super) fn bind_socket(path: &Path, access: FileAccess) -> io::Result<UnixLis
 
 pub(super) struct WorkloadApiServer {
     pub(super) credentials: CredentialReceiver,
+    pub(super) jwts: Arc<JwtSource>,
     pub(super) users: Option<Vec<u32>>,
     pub(super) tasks: TaskSupervisor,
     pub(super) metrics: MetricsRegistry,
@@ -95,7 +105,7 @@ impl WorkloadApiServer {
         let is_listed = |users: &Vec<u32>| stream.peer_cred().is_ok_and(|peer| users.contains(&peer.uid()));
         let is_allowed = self.users.as_ref().is_none_or(is_listed);
         let credentials = is_allowed.then(|| self.credentials.clone());
-        let handle = move |request| handle_call(request, credentials.clone());
+        let handle = move |request| handle_call(request, credentials.clone(), Arc::clone(&self.jwts));
         let (reader, writer) = stream.into_split();
         let mut builder = http2::Builder::new(HyperExecutor("workload-api-call", self.tasks.clone()));
         let serving = serve_local_grpc(builder.max_concurrent_streams(STREAMS_MAX), reader, writer, handle);
@@ -118,39 +128,56 @@ impl WorkloadApiServer {
 async fn handle_call(
     request: Request<Incoming>,
     credentials: Option<CredentialReceiver>,
-) -> Result<impl Stream<Item = Frame<Bytes>>, Status> {
+    jwts: Arc<JwtSource>,
+) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     // Calls of other services, such as Envoy's SDS, may be streams that never end.
     let Some(method) = head.uri.path().strip_prefix("/SpiffeWorkloadAPI/") else {
         return Err(Status::unimplemented(SERVED));
     };
     // Responding before the request has ended would reset the stream.
-    let is_complete = read_limited_body(body, REQUEST_BYTES_MAX).await.is_some();
+    let body = read_limited_body(body, REQUEST_BYTES_MAX).await;
     let has_header = head
         .headers
         .get("workload.spiffe.io")
         .is_some_and(|value| value == "true");
-    let status = match (method, credentials) {
-        _ if !has_header => Status::invalid_argument("missing metadata workload.spiffe.io: true"),
-        _ if !is_complete => Status::invalid_argument("request is truncated or too large"),
-        (_, None) => Status::permission_denied("this user is not in the proxy's spiffe.users"),
-        ("FetchX509SVID", Some(it)) => return Ok(stream_updates(it, messages::encode_svid_response)),
-        ("FetchX509Bundles", Some(it)) => return Ok(stream_updates(it, messages::encode_bundles_response)),
-        _ => Status::unimplemented(SERVED),
+    if !has_header {
+        return Err(Status::invalid_argument("missing metadata workload.spiffe.io: true"));
+    }
+    let body = body.ok_or_else(|| Status::invalid_argument("request is truncated or too large"))?;
+    let credentials =
+        credentials.ok_or_else(|| Status::permission_denied("this user is not in the proxy's spiffe.users"))?;
+    let response = match method {
+        "FetchX509SVID" => return Ok(stream_updates(credentials, messages::encode_svid_response)),
+        "FetchX509Bundles" => return Ok(stream_updates(credentials, messages::encode_bundles_response)),
+        "FetchJWTBundles" => return Ok(build_grpc_response(jwt::watch_bundles(jwts).map(build_frame))),
+        "FetchJWTSVID" => jwt::fetch_svid(&jwts, &body.to_bytes()).await?,
+        "ValidateJWTSVID" => jwt::validate_svid(&jwts, &body.to_bytes()).await?,
+        _ => return Err(Status::unimplemented(SERVED)),
     };
-    Err(status)
+    let frames = [Ok(response), Err(Status::ok(""))].map(build_frame);
+    Ok(build_grpc_response(stream::iter(frames)))
 }
 
 /// Sends the current state and each change. A slow client skips to the newest.
-fn stream_updates(credentials: CredentialReceiver, encode: ResponseEncoder) -> impl Stream<Item = Frame<Bytes>> {
-    WatchStream::new(credentials).map(move |current| {
-        let Some(current) = current else {
-            let (mut trailers, text) = (HeaderMap::new(), "no valid certificate; see the proxy's log");
-            set_grpc_status(&mut trailers, Code::Unavailable as u16, text);
-            return Frame::trailers(trailers);
-        };
-        Frame::data(encode_grpc_frame(&encode(&current)))
-    })
+fn stream_updates(credentials: CredentialReceiver, encode: ResponseEncoder) -> Response<Body> {
+    let frames = WatchStream::new(credentials).map(move |current| {
+        let response = current.as_ref().map(encode);
+        build_frame(response.ok_or_else(|| Status::unavailable("no valid certificate; see the proxy's log")))
+    });
+    build_grpc_response(frames)
+}
+
+/// Frames a message, or the status that ends the call.
+fn build_frame(response: Result<Vec<u8>, Status>) -> Frame<Bytes> {
+    match response {
+        Ok(message) => Frame::data(encode_grpc_frame(&message)),
+        Err(status) => {
+            let mut trailers = HeaderMap::new();
+            set_grpc_status(&mut trailers, status.code() as u16, status.message());
+            Frame::trailers(trailers)
+        }
+    }
 }
 
 #[cfg(test)]

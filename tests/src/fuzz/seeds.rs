@@ -284,7 +284,10 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
         ]),
         "opa" => texts(&[r#"{"result":{"allowed":true,"headers":[{"a":["/b%2F?c=d+e&f"]}]}}"#]),
         "rate_limit_call" => texts(&["\0\0\0\0\x0f\x0a\x01d\x12\x08\x0a\x06\x0a\x01k\x12\x01v\x18\x02"]),
-        "workload_api" => texts(&["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x0f\x01\x04\0\0\0\x01@\n:authority\x02/a"]),
+        "workload_api" => texts(&[
+            "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x0f\x01\x04\0\0\0\x01@\n:authority\x02/a",
+            "\n\x05vault\x12\x05a.b.c",
+        ]),
         "frames" => vec![
             b"\x01\0\0\x14\0\0\0\x01\0\x04POST\0\x01a\0\x01/\0\0\0\x01x\0\x01y\x83\0\0\x02\0\0\0\x01ab".to_vec(),
             b"\x02\0\0\x08\0\0\0\x01\0\xc8\0\x01x\0\x01y\x03\0\0\x01\0\0\0\x01a\x84\0\0\x06\0\0\0\x01\0\x01x\0\x01y"
