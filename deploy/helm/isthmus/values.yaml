@@ -25,6 +25,10 @@ registry:
   replicas: 1
   # Serves the region's roots as a SPIFFE bundle endpoint, on port 15018 of the Service isthmus-registry.
   bundleEndpoint: false
+  # The issuer of JWT-SVIDs: the URL at which Vault or a cloud reaches that port. See docs/guides/jwt-svids.md.
+  jwtIssuer: ""
+  # A TLS Secret in isthmus-system with a certificate for the issuer's host.
+  jwtTlsSecret: ""
   storage:
     # The size and class cannot be changed after installation.
     size: 2Gi

@@ -173,6 +173,13 @@ spec:
 {{- if .Values.registry.bundleEndpoint }}
             - --set=listen.bundle=0.0.0.0:15018
 {{- end }}
+{{- if .Values.registry.jwtIssuer }}
+            - {{ printf "--set=jwt.issuer=%s" .Values.registry.jwtIssuer | quote }}
+{{- end }}
+{{- if .Values.registry.jwtTlsSecret }}
+            - --set=jwt.certificate=/var/run/secrets/isthmus/jwt.crt
+            - --set=jwt.key=/var/run/secrets/isthmus/jwt.key
+{{- end }}
 {{- if and .Values.publicDns .Values.publicDns.zone }}
             - --set=public_dns.listen=0.0.0.0:8054
             - {{ .Values.publicDns.zone | toJson | printf "--set=public_dns.zone=%s" | quote }}
@@ -265,6 +272,9 @@ spec:
           projected:
             sources:
               - serviceAccountToken: {audience: isthmus, expirationSeconds: 3600, path: token}
+{{- if .Values.registry.jwtTlsSecret }}
+              - secret: {name: {{ .Values.registry.jwtTlsSecret | quote }}, items: [{key: tls.crt, path: jwt.crt}, {key: tls.key, path: jwt.key}]}
+{{- end }}
 {{- if .Values.signer }}
 {{- if .Values.signer.vault.address }}
               - serviceAccountToken: {audience: {{ .Values.signer.vault.audience | quote }}, expirationSeconds: 3600, path: vault-token}
