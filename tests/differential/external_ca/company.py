@@ -103,6 +103,11 @@ class Vault:
         with urllib.request.urlopen(request, context=tls, timeout=120) as response:
             return dict(json.loads(response.read() or "{}"))
 
+    def cli_environment(self) -> dict[str, str]:
+        """Sets HOME too, so that the command reads no token or settings of the user."""
+        server = {"VAULT_ADDR": f"https://{self.address}", "VAULT_CACERT": str(self.ca_file)}
+        return server | {"VAULT_TOKEN": self._token, "HOME": str(self._ca.directory)}
+
     def set_capability(self, name: str) -> None:
         self.put("sys/policy/isthmus", policy=f'path "pki/root/sign-intermediate" {{ capabilities = ["{name}"] }}')
 

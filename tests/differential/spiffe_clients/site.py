@@ -9,6 +9,7 @@ from pathlib import Path
 
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service, SetupError, allocate_port, wait_until
 from differential.servers import BackgroundServer
+from differential.spiffe_clients.issuer import Issuer
 
 PAY_ID = "spiffe://eu/ns/shop/sa/pay"
 WEB_ID = "spiffe://eu/ns/shop/sa/web"
@@ -39,7 +40,7 @@ def request_caller(connection: http.client.HTTPConnection) -> str:
 
 
 class Site(Mesh):
-    def set_up(self, lifetime: str) -> None:
+    def set_up(self, lifetime: str, registry_toml: str) -> None:
         self.bundle_port = allocate_port()
         self.socket, self.files = self.directory / "api.sock", self.directory / "svid"
         self.roots = self.files / "svid_bundle.pem"
@@ -51,8 +52,9 @@ class Site(Mesh):
         ).returncode:
             raise SetupError("cannot build the Go client; run `go mod download` in spiffe_clients/go")
         os.environ["SPIFFE_ENDPOINT_SOCKET"] = f"unix://{self.socket}"
-        settings = f'listen.bundle = "127.0.0.1:{self.bundle_port}"\ncertificates.lifetime = "{lifetime}"'
-        self.region = self.start_region("eu", registry_toml=settings)
+        self.issuer = Issuer(self.directory, self.bundle_port)
+        settings = f'certificates.lifetime = "{lifetime}"\n{self.issuer.registry_toml(self.bundle_port)}'
+        self.region = self.start_region("eu", registry_toml=settings + registry_toml)
         self.application_port = BackgroundServer(CallerHandler).port
         self.pay = self.start_proxy("eu", "pay", "shop", services=[Service("pay", 80, self.application_port)])
         settings = (

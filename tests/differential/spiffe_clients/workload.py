@@ -88,11 +88,12 @@ def check_api(site: Site) -> Iterator[Result]:
     with WorkloadApiClient() as client:
         yield "bundles", [bundle.trust_domain.name for bundle in client.fetch_x509_bundles().bundles], ["eu"]
     yield "a path as the authority", call_method(site.socket, authority=str(site.socket)), "OK"
-    yield "JWT", call_method(site.socket, "FetchJWTSVID"), "UNIMPLEMENTED"
+    yield "an unknown method", call_method(site.socket, "FetchWITSVID"), "UNIMPLEMENTED"
     yield "no security header", call_method(site.socket, header="false"), "INVALID_ARGUMENT"
     other = site.directory / "other.sock"
     site.start_proxy("eu", "other", "shop", extra_toml=f'spiffe = {{socket = "{other}", users = [1000]}}')
     yield "a user who is not listed", call_method(other), "PERMISSION_DENIED"
+    yield "that user's request for a token", call_method(other, "FetchJWTSVID"), "PERMISSION_DENIED"
     own, key = site.directory / "eu-web/identity", site.files / "svid_key.pem"
     yield "modes", {oct(path.stat().st_mode & 0o777) for path in (site.socket, key)}, {"0o600"}
     yield "the registry serves the proxy", site.is_served_by_registry(own / "svid.pem", own / "key.pem"), True

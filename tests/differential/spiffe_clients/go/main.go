@@ -17,6 +17,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/federation"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
+	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 )
 
@@ -39,11 +40,20 @@ func call(ctx context.Context, server spiffeid.ID) {
 	}
 }
 
-// fetch prints the roots that a bundle endpoint serves.
-func fetch(ctx context.Context, server spiffeid.ID, url, roots string) {
+// verify checks a token of its own, and then prints the subject of each token on standard input.
+func verify(ctx context.Context, own spiffeid.ID) {
+	source := must(workloadapi.NewJWTSource(ctx))
+	svid := must(source.FetchJWTSVID(ctx, jwtsvid.Params{Audience: "vault", Subject: own}))
+	must(workloadapi.ValidateJWTSVID(ctx, svid.Marshal(), "vault"))
+	for tokens := bufio.NewScanner(os.Stdin); tokens.Scan(); {
+		fmt.Println(must(jwtsvid.ParseAndValidate(tokens.Text(), source, []string{"vault"})).ID)
+	}
+}
+
+// fetch returns what a bundle endpoint serves.
+func fetch(ctx context.Context, server spiffeid.ID, url, roots string) *spiffebundle.Bundle {
 	auth := federation.WithSPIFFEAuth(must(x509bundle.Load(server.TrustDomain(), roots)), server)
-	bundle := must(federation.FetchBundle(ctx, server.TrustDomain(), url, auth))
-	fmt.Print(string(must(bundle.X509Bundle().Marshal())))
+	return must(federation.FetchBundle(ctx, server.TrustDomain(), url, auth))
 }
 
 // serve runs a bundle endpoint. It reads its files for each request.
@@ -70,7 +80,13 @@ func main() {
 	case "call":
 		call(ctx, server)
 	case "fetch":
-		fetch(ctx, server, args[0], args[1])
+		fmt.Print(string(must(fetch(ctx, server, args[0], args[1]).X509Bundle().Marshal())))
+	case "keys":
+		for id := range fetch(ctx, server, args[0], args[1]).JWTAuthorities() {
+			fmt.Println(id)
+		}
+	case "verify":
+		verify(ctx, server)
 	case "serve":
 		serve(server.TrustDomain(), args[0], args[1], args[2])
 	}
