@@ -44,7 +44,7 @@ pub(crate) struct MigrateArgs {
     /// The region behind a datacenter, peer or trust domain of the old mesh; repeatable
     #[arg(long = "peer", value_name = "NAME=REGION", value_parser = parse_peer)]
     pub(crate) peers: Vec<(String, String)>,
-    /// A path or header value to allow in place of a regular expression of Linkerd or SMI that matches it; repeatable
+    /// A path or header value to allow in place of a regular expression of Linkerd, SMI or Cilium that matches it; repeatable
     #[arg(long = "regex", value_name = "REGEX=VALUE", value_parser = parse_mapping::<String>)]
     pub(crate) regex_values: Vec<(String, String)>,
     /// The value of a parameter or import in CloudFormation templates; repeatable

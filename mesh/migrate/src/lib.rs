@@ -16,10 +16,12 @@ mod kubernetes_ingress;
 mod linkerd;
 mod matching;
 mod names;
+mod network_policy;
 mod options;
 mod output;
 mod pattern;
 mod report;
+mod selector;
 mod smi;
 mod source;
 #[cfg(test)]
@@ -58,6 +60,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     smi::convert(&input, &mut output);
     linkerd::convert(&input, &mut output);
     cilium::convert(&input, &mut output);
+    network_policy::convert(&input, &mut output);
     reject_redefinitions(&input, &mut output);
     istio::report(&input, &mut output);
     kubernetes_ingress::convert(&input, &mut output);

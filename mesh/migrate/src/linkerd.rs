@@ -11,7 +11,6 @@ mod model;
 mod profile;
 mod rate_limit;
 mod routes;
-mod selector;
 mod server;
 #[cfg(test)]
 mod tests;

@@ -27,6 +27,9 @@ const PROTECTING_KINDS: [&str; 6] = [
     "Sidecar",
 ];
 
+/// Marks what is written for network policies, so that a later run does not take it for the user's.
+pub(crate) const NETWORK_POLICY_LABEL: &str = "isthmus.dev/from-network-policy";
+
 /// Leaves room for a suffix within the 253 characters of a name.
 const NAME_LENGTH_MAX: usize = 240;
 
@@ -197,6 +200,7 @@ impl Output {
     fn reject_mixed_policies(&mut self, sources: &[Source]) {
         let policies = self.objects.iter().filter(|(key, _)| key.1 == "AuthorizationPolicy");
         let mut origins: Vec<_> = policies
+            .filter(|(_, object)| object.value["metadata"]["labels"][NETWORK_POLICY_LABEL].is_null())
             .map(|(_, object)| &sources[object.origin.0])
             .filter(|source| source.mesh().is_some())
             .collect();
@@ -239,6 +243,7 @@ impl OutputObject {
             "VirtualService" | "DestinationRule" | "ServiceEntry" | "Sidecar" => "networking.istio.io/v1",
             "EnvoyFilter" => "networking.istio.io/v1alpha3",
             "AuthorizationPolicy" | "PeerAuthentication" | "RequestAuthentication" => "security.istio.io/v1",
+            "NetworkPolicy" => "networking.k8s.io/v1",
             "ConfigMap" => "v1",
             "Telemetry" => "telemetry.istio.io/v1",
             "Gateway" | "HTTPRoute" | "GRPCRoute" => "gateway.networking.k8s.io/v1",
@@ -266,6 +271,9 @@ pub(crate) fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
 fn find_error(object: &Value) -> Option<String> {
     if let Err(error) = limits::check_object_size(object.to_string().len()) {
         return Some(error.to_string());
+    }
+    if object["kind"] == "NetworkPolicy" {
+        return None;
     }
     let mut findings = parse_object(object).1.into_iter();
     let error = findings.find(|finding| finding.verdict == FindingSeverity::Refused)?;

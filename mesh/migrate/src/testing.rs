@@ -98,6 +98,9 @@ pub(crate) fn convert_with(yaml: &str, options: &MigrateOptions) -> Converted {
 }
 
 fn to_resource(object: &Value) -> Option<CatalogResource> {
+    if object["kind"] == "NetworkPolicy" {
+        return None;
+    }
     let (metadata, spec) = parse_object(object).0.unwrap();
     if matches!(spec, Spec::Record(_)) {
         return None;

@@ -33,7 +33,10 @@ pub fn fuzz_migration(data: &[u8]) {
         document,
     });
     for object in mesh_migrate::migrate(documents.collect(), &mesh_migrate::MigrateOptions::default()).objects {
-        assert!(rules::parse_object(&object).0.is_some(), "{object}");
+        assert!(
+            object["kind"] == "NetworkPolicy" || rules::parse_object(&object).0.is_some(),
+            "{object}"
+        );
     }
 }
 

@@ -298,6 +298,10 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
             "{apiVersion: policy.linkerd.io/v1, kind: Server, metadata: {name: a}, spec: {podSelector: {}, port: 80}}",
             "{apiVersion: linkerd.io/v1, kind: ServiceProfile, metadata: {name: a}, spec: {routes: [condition: {method: GET}]}}",
             "{apiVersion: split.smi-spec.io/v1, kind: TrafficSplit, spec: {service: a, backends: [{service: b, weight: 1m}]}}",
+            "{apiVersion: v1, kind: Pod, metadata: {name: a}}\n---\n{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+             spec: {ingress: [{from: [podSelector: {}], ports: [{port: 80, endPort: 90}]}], egress: [ports: [port: a]]}}",
+            "{apiVersion: v1, kind: Pod, metadata: {name: a}}\n---\n{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, \
+             spec: {endpointSelector: {}, ingress: [toPorts: [{ports: [port: '80'], rules: {http: [path: /a]}}]]}}",
             "{Kind: service-intentions, Name: a, Sources: [{Name: b, Action: allow}]}",
         ]),
         "object" => texts(&[

@@ -40,9 +40,9 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "mesh/migrate/src",
-        "names index options cloud_formation detect report source input pattern output \
+        "names index options cloud_formation detect report source input selector pattern output \
          matching ingress consul app_mesh \
-         linkerd smi cilium kubernetes_ingress istio annotations",
+         linkerd smi cilium network_policy kubernetes_ingress istio annotations",
     ),
     (
         "eastwest-gateway/src",

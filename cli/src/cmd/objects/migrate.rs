@@ -83,7 +83,7 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
     let migration = mesh_migrate::migrate(input.documents, &options);
     if migration.sources.is_empty() {
         return Err(CliError::usage(
-            "the input has nothing for Linkerd, Consul, Cilium, App Mesh, SMI or Istio",
+            "the input has no network policy, and nothing for Linkerd, Consul, Cilium, App Mesh, SMI or Istio",
         ));
     }
     let yaml = render_and_lint(&migration)?;

@@ -10,13 +10,13 @@ use super::{
     find_routes,
     inbound_routes::InboundRoute,
     rate_limit::convert_rate_limit,
-    selector::LabelSelector,
     server::{Server, read_servers},
 };
 use crate::{
     index::NameIndex,
     input::{Input, peek_labels},
     output::Output,
+    selector::LabelSelector,
     source::{Field, Source},
 };
 

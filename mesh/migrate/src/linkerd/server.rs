@@ -3,7 +3,6 @@
 use super::{
     POLICY_GROUP,
     clients::{denies_by_default, read_default_policy},
-    selector::LabelSelector,
 };
 use crate::{
     index::LabelIndex,
@@ -11,6 +10,7 @@ use crate::{
     names::{LabelMap, is_root_namespace, selects},
     options::DefaultPolicy,
     output::Output,
+    selector::LabelSelector,
     source::{Field, Source},
 };
 

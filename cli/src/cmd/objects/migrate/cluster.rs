@@ -22,9 +22,7 @@ pub(super) async fn read_cluster(context: &str, input: &mut MigrationInput) -> C
         .filter_map(|line| line.split(' ').next())
         .filter(|name| is_mesh_resource(name));
     let mut resources: Vec<&str> = CORE_RESOURCES.split(' ').chain(custom).chain(["configmaps"]).collect();
-    if definitions.contains(".cilium.io") {
-        resources.push("networkpolicies.networking.k8s.io");
-    }
+    resources.push("networkpolicies.networking.k8s.io");
     // The ConfigMap of a rate limit service has no well-known label.
     let needs_rate_limits = resources.contains(&"upstreamtrafficsettings.policy.openservicemesh.io");
     for resource in resources {
@@ -58,6 +56,6 @@ fn is_mesh_resource(name: &str) -> bool {
     match SourceMesh::detect(&json!({"apiVersion": name})) {
         Some(SourceMesh::Cilium) => name.contains("networkpolicies."),
         Some(_) => true,
-        None => name.ends_with(".gateway.networking.k8s.io"),
+        None => name.ends_with(".gateway.networking.k8s.io") || name.contains("networkpolicies."),
     }
 }

@@ -9,14 +9,14 @@ use crate::{
 /// Each alternative becomes a policy, and `In` expressions multiply them.
 const ALTERNATIVES_MAX: usize = 32;
 
-pub(super) struct LabelSelector<'a> {
-    pub(super) labels: LabelMap,
+pub(crate) struct LabelSelector<'a> {
+    pub(crate) labels: LabelMap,
     /// Key, operator and values.
-    expressions: Vec<(&'a str, &'a str, Vec<&'a str>)>,
+    pub(crate) expressions: Vec<(&'a str, &'a str, Vec<&'a str>)>,
 }
 
 impl<'a> LabelSelector<'a> {
-    pub(super) fn read(field: &Field<'a>) -> Option<Self> {
+    pub(crate) fn read(field: &Field<'a>) -> Option<Self> {
         let (labels, mut expressions) = (field.required().get("matchLabels").labels(), Vec::new());
         for item in field.get("matchExpressions").items() {
             let operator = item.get("operator").required().text()?;
@@ -38,21 +38,16 @@ impl<'a> LabelSelector<'a> {
         field.is_clean().then_some(Self { labels, expressions })
     }
 
-    pub(super) fn matches(&self, labels: &LabelMap) -> bool {
+    pub(crate) fn matches(&self, labels: &LabelMap) -> bool {
         selects(&self.labels, labels)
-            && self.expressions.iter().all(|(key, operator, values)| {
-                let is_listed = labels.get(*key).map(|label| values.contains(&label.as_str()));
-                match *operator {
-                    "In" => is_listed == Some(true),
-                    "NotIn" => is_listed != Some(true),
-                    "Exists" => is_listed.is_some(),
-                    _ => is_listed.is_none(),
-                }
-            })
+            && self
+                .expressions
+                .iter()
+                .all(|(key, operator, values)| meets_expression(labels.get(*key), operator, values))
     }
 
     /// Plain selectors that together select the same pods, if there are such.
-    pub(super) fn alternatives(&self) -> Option<Vec<LabelMap>> {
+    pub(crate) fn alternatives(&self) -> Option<Vec<LabelMap>> {
         let mut all = vec![self.labels.clone()];
         for (key, operator, values) in &self.expressions {
             if *operator != "In" || all.len() * values.len() > ALTERNATIVES_MAX {
@@ -68,5 +63,15 @@ impl<'a> LabelSelector<'a> {
         }
         all.retain(|labels| self.matches(labels));
         Some(all)
+    }
+}
+
+pub(crate) fn meets_expression(label: Option<&String>, operator: &str, values: &[&str]) -> bool {
+    let is_listed = label.map(|label| values.contains(&label.as_str()));
+    match operator {
+        "In" => is_listed == Some(true),
+        "NotIn" => is_listed != Some(true),
+        "Exists" => is_listed.is_some(),
+        _ => is_listed.is_none(),
     }
 }
