@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mesh::{
+    identity::SpiffeId,
     model::{RegionId, ServiceName},
     traffic::sight::sanitize_to_string,
 };
@@ -81,11 +82,13 @@ async fn serve_query(context: &Arc<NodeContext>, peer: RegionId, query: Question
 /// Serves a peer's tap query, limited to requests that concern that peer.
 async fn serve_tap_query(context: &Arc<NodeContext>, peer: &RegionId, tap: Tap, answer: &mut Answer) {
     // Peers may tap only a specific request ID or failed requests, never all traffic.
-    if !tap.request.is_empty() || tap.failed {
+    let request_id = sanitize_to_string(&tap.request);
+    let has_request_id = !request_id.is_empty();
+    if has_request_id || tap.failed {
         let tap = Tap {
             id: tap.id,
             service: sanitize_to_string(&tap.service),
-            request: sanitize_to_string(&tap.request),
+            request: request_id,
             failed: tap.failed,
             kept_ms: tap.kept_ms,
             ..Tap::default()
@@ -101,6 +104,10 @@ async fn serve_tap_query(context: &Arc<NodeContext>, peer: &RegionId, tap: Tap, 
                 answer.partial = reply.heard < reply.proxies || !reply.unanswered.is_empty();
                 answer.sightings = reply.sightings;
                 answer.sightings.retain(|seen| is_visible_to_peer(&state, peer, seen));
+                // A trace may pass through a third region, and the peer already knows its ID.
+                if !has_request_id {
+                    answer.sightings.retain(|seen| !is_from_third_party(&state, peer, seen));
+                }
                 answer.sightings.truncate(SIGHTINGS_MAX);
             }
             Err(error) => {
@@ -118,6 +125,16 @@ fn is_visible_to_peer(state: &CatalogState, peer: &RegionId, seen: &Sighting) ->
     };
     state.export_audience(&service).includes(peer)
         || remote_serving_region(state, &service, &seen.region).as_ref() == Some(peer)
+}
+
+/// Whether the caller is in neither this region's trust domain nor the peer's. An unreadable SPIFFE ID counts as such.
+fn is_from_third_party(state: &CatalogState, peer: &RegionId, seen: &Sighting) -> bool {
+    let Ok(caller) = SpiffeId::parse(&seen.caller) else {
+        return seen.caller.starts_with("spiffe://");
+    };
+    let domain = caller.trust_domain();
+    let peer_domain = state.peer(peer).map(|known| known.record.bundle.trust_domain());
+    state.trust_domain() != Some(&domain) && peer_domain != Some(&domain)
 }
 
 #[cfg(test)]
@@ -139,6 +156,26 @@ mod tests {
             region: region.into(),
             request_id: "r1".into(),
             ..Sighting::default()
+        }
+    }
+
+    #[test]
+    fn callers_of_other_trust_domains_are_third_parties() {
+        let mut eu = TestCatalog::new("eu");
+        eu.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+        let us = parse_region("us");
+        for (caller, expected) in [
+            ("", false),
+            ("shop/web", false),
+            ("spiffe://eu.test/ns/shop/sa/web", false),
+            ("spiffe://us.test/ns/shop/sa/web", false),
+            ("spiffe://ap.test/ns/shop/sa/web", true),
+            ("spiffe://us.test.example/ns/shop/sa/web", true),
+            ("spiffe://ap.test/ns/", true),
+        ] {
+            let mut seen = sample_tapped_request("pay.shop", "eu");
+            seen.caller = caller.into();
+            assert_eq!(is_from_third_party(&eu.state, &us, &seen), expected, "{caller}");
         }
     }
 
