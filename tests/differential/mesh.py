@@ -243,6 +243,12 @@ class Mesh:
     def try_cli(self, region: str, *args: str, **options: Any) -> subprocess.CompletedProcess[str]:
         return try_program(self.isthmus, "--timeout", "60s", *args, env=self.cli_environment(region), **options)
 
+    def run_script(self, script: str, region: str | None = None) -> str:
+        """Runs a guide's commands in the mesh's directory, optionally as a region's operator."""
+        environment = self.cli_environment(region) if region else self._environment
+        script = 'isthmus() { "$0" --timeout 60s "$@"; }\n' + script
+        return run_program("sh", "-ec", script, self.isthmus, cwd=self.directory, env=environment)
+
     def query(self, region: str, *args: str) -> Any:
         """Returns a command's output as JSON, also if its exit code reports a bad verdict."""
         done = self.try_cli(region, "--output", "json", *args)

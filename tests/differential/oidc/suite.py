@@ -23,6 +23,7 @@ from differential.checks import (
     run_checks,
 )
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, Service, allocate_port, fetch_page, require_tools
+from differential.oidc import nomad
 from differential.oidc.site import Site, build_object, find_library
 
 
@@ -245,6 +246,7 @@ def check_login(site: Site) -> None:
 GROUPS: Groups[Site] = {
     "default": {
         "renewal": check_renewal,
+        "nomad": nomad.check_job,
         "keys": check_keys,
         "lifetime": check_lifetime,
         "login": check_login,
