@@ -5,7 +5,7 @@ from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.mesh import Mesh, require_tools
-from differential.neighbors import discovery, evidence, jetstream, providers, requests, tenants
+from differential.neighbors import discovery, evidence, hidden_tenants, jetstream, providers, requests, tenants
 from differential.neighbors.resolver import start_resolver
 
 GROUPS: Groups[Mesh] = {
@@ -13,6 +13,7 @@ GROUPS: Groups[Mesh] = {
         "drill": evidence.check_drill,
         "objectives": evidence.check_objectives,
         "rollout": evidence.check_rollout,
+        "hidden-tenants": hidden_tenants.check_guide,
         "gateway-name": discovery.check_gateway_name,
         "bare-name": discovery.check_bare_name,
         "no-gateway": discovery.check_cluster_without_gateway,
