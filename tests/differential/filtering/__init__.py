@@ -1,0 +1,1 @@
+"""A WAF, a bot filter and OPA, from their guides."""
