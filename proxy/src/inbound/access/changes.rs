@@ -11,7 +11,8 @@ use super::{
 use crate::http::headers::{CLIENT_CERT, is_connection_header, remove_matching_headers};
 
 /// An ingress sets these, so a pattern such as `x-*` does not remove them.
-const INGRESS_HEADERS: [&str; 4] = [
+const INGRESS_HEADERS: [&str; 5] = [
+    "client-cert",
     "x-forwarded-for",
     "x-forwarded-host",
     "x-forwarded-proto",
@@ -123,7 +124,8 @@ impl ExtAuthzChanges {
     pub(crate) fn apply(self, head: &mut request::Parts) {
         let is_reserved = |name: &HeaderName| {
             let is_matched = matches_header_pattern(&self.reserved_patterns, name);
-            is_matched && is_editable_header(name) && !INGRESS_HEADERS.contains(&name.as_str())
+            let is_kept = || INGRESS_HEADERS.contains(&name.as_str()) || name.as_str().starts_with("x-b3-");
+            is_matched && is_editable_header(name) && !is_kept()
                 || self.reserved_headers.iter().any(|it| header_names_collide(it, name))
         };
         remove_matching_headers(&mut head.headers, is_reserved);
@@ -164,17 +166,22 @@ pub(super) fn read_header_option(option: HeaderValueOption) -> Option<(HeaderNam
     Some((name, HeaderValue::from_bytes(&value).ok()?))
 }
 
-/// Whether an entry such as `*`, `x-*` or `*-id` matches. All punctuation is equal, since CGI reads `x_a` as `x-a`.
+/// Whether an entry such as `*`, `x-*` or `*-id` matches.
 pub(super) fn matches_header_pattern(entries: &[HeaderName], name: &HeaderName) -> bool {
+    let mut entries = entries.iter().map(HeaderName::as_str);
+    entries.any(|entry| entry.contains('*') && matches_header_entry(entry, name))
+}
+
+/// Whether a name or a pattern matches. All punctuation is equal, since CGI reads `x_a` as `x-a`.
+pub(super) fn matches_header_entry(entry: &str, name: &HeaderName) -> bool {
     let name = name.as_str();
     let same = |(a, b): (u8, u8)| a == b || !a.is_ascii_alphanumeric() && !b.is_ascii_alphanumeric();
-    let mut entries = entries.iter().map(HeaderName::as_str);
-    entries.any(|entry| match entry.split_once('*') {
+    match entry.split_once('*') {
         _ if entry.len() > name.len() + 1 => false,
         Some((prefix, "")) => prefix.bytes().zip(name.bytes()).all(same),
         Some(("", suffix)) => suffix.bytes().rev().zip(name.bytes().rev()).all(same),
-        _ => false,
-    })
+        _ => entry.len() == name.len() && entry.bytes().zip(name.bytes()).all(same),
+    }
 }
 
 /// A provider may not change the caller's identity, the host or the framing of a message.

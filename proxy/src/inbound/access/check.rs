@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Version,
-    header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT},
+    header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE},
     request, response,
     uri::PathAndQuery,
 };
@@ -20,7 +20,7 @@ use thiserror::Error;
 
 use super::{
     ConnectionAttributes, DenialResponse,
-    changes::{ExtAuthzChanges, is_editable_header, matches_header_pattern, read_header_option},
+    changes::{ExtAuthzChanges, is_editable_header, matches_header_entry, matches_header_pattern, read_header_option},
     ext_authz::{
         AttributeContext, CheckRequest, CheckResponse, EnvoyAddress, ExtAuthzPeer, ExtAuthzRequestAttributes,
         HttpRequest, PATH, ProtoTimestamp, SocketAddress, TlsSession,
@@ -37,6 +37,20 @@ use crate::{
 
 /// Maximum size of a provider's response: enough for a few headers and a login page.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// The headers that a pattern does not send to an HTTP provider.
+const SENT_ONLY_BY_NAME: [&str; 8] = [
+    // A provider would take these for the proxy's description of the request.
+    "forwarded",
+    "x-forwarded-*",
+    "x-original-*",
+    "x-real-ip",
+    // These change the status or the encoding of the provider's response.
+    "accept-encoding",
+    "expect",
+    "if-*",
+    "range",
+];
 
 /// Why a check has no decision.
 #[derive(Debug, Error)]
@@ -128,8 +142,8 @@ impl CheckedRequest<'_> {
         };
         let allowed = &options.request_headers;
         for (name, value) in &head.headers {
-            // A denial's body must be text, and the check does not wait for 100 Continue.
-            let is_matched = matches_header_pattern(allowed, name) && !matches!(*name, ACCEPT_ENCODING | EXPECT);
+            let is_matched = matches_header_pattern(allowed, name)
+                && !SENT_ONLY_BY_NAME.iter().any(|it| matches_header_entry(it, name));
             if is_fixed(name) || (is_matched || allowed.contains(name)) && is_editable_header(name) {
                 check.headers_mut().append(name, value.clone());
             }
@@ -458,5 +472,38 @@ mod tests {
         assert_eq!(input["attributes"]["request"]["http"]["method"], "POST");
         assert_eq!(input["parsed_path"][0], "pay");
         assert_eq!(input["parsed_query"]["x"][0], "1");
+    }
+
+    #[test]
+    fn response_pattern_keeps_the_certificate_and_the_trace() {
+        for (pattern, name) in [("client-*", "client-cert"), ("x-*", "x-b3-traceid")] {
+            let mut head = build_head();
+            head.headers.insert(name, HeaderValue::from_static("1"));
+            ExtAuthzChanges::copy_headers(&HeaderMap::new(), &[pattern.parse().unwrap()]).apply(&mut head);
+            assert!(head.headers.contains_key(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn forwarding_and_conditional_headers_are_sent_only_by_name() {
+        for name in ["x-forwarded-uri", "x-original-url", "x_real_ip", "range", "if-match"] {
+            let (mut head, mut options) = (build_head(), build_options(ExtAuthzProtocol::Http, 0));
+            head.headers.insert(name, HeaderValue::from_static("1"));
+            for entry in ["*", name] {
+                options.request_headers = vec![entry.parse().unwrap()];
+                let check = with_request(None, |it| {
+                    let mut origin = it.origin.clone();
+                    origin.ingress = None;
+                    let request = CheckedRequest {
+                        origin: &origin,
+                        own_id: it.own_id,
+                        head: Some(&head),
+                        body: None,
+                    };
+                    request.build_http_check(&options).unwrap()
+                });
+                assert_eq!(check.headers().contains_key(name), entry == name, "{name}");
+            }
+        }
     }
 }
