@@ -168,3 +168,10 @@ fn extension_providers_become_a_collector_and_external_authorizations() {
     let annotations = &converted.migration.objects[1]["metadata"]["annotations"];
     assert_eq!(annotations["isthmus.dev/collector"], "http://jaeger.tracing:4317");
 }
+
+#[test]
+fn response_header_pattern_is_noted() {
+    let spec = "meshConfig: {extensionProviders: [{name: login, envoyExtAuthzHttp: \
+                {service: login.auth, port: 80, headersToUpstreamOnAllow: ['x-*']}}]}";
+    convert(&object("install.istio.io", "IstioOperator", "a", spec), None).assert_finding("also removes");
+}

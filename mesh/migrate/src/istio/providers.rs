@@ -63,6 +63,10 @@ pub(super) fn convert(input: &Input<'_>, origin: &Field<'_>, config: &Value, out
                         spec["http"]["allowedResponseHeaders"] = copied.clone();
                         if copied[0].is_null() {
                             report(Severity::Note, "copies all response headers into an allowed request");
+                        } else if copied.to_string().contains('*') {
+                            let text = "has a pattern in headersToUpstreamOnAllow; one such as x-* also removes the \
+                                        client's matching headers, and proxies below feature level 13 ignore it";
+                            report(Severity::Note, text);
                         }
                     }
                     output.add(origin, "ExternalAuthorization", ROOT_NAMESPACE, name, spec);

@@ -217,3 +217,26 @@ fn traffic_policies_that_gain_an_effect_are_named() {
         assert_eq!(warning.is_some(), is_named, "{spec}");
     }
 }
+
+#[test]
+fn header_patterns_are_named_for_an_upgrade() {
+    for (entry, is_named) in [("x-auth-*", true), ("x-auth-user", false)] {
+        let (http, backend) = (
+            json!({"allowedResponseHeaders": [entry]}),
+            json!({"name": "pay", "port": 80}),
+        );
+        let provider = json!({"address": "127.0.0.1:80", "protocol": "HTTP", "http": http});
+        let auth = json!({"backendRef": backend, "protocol": "HTTP", "http": http});
+        let rule = json!({"backendRefs": [backend], "filters": [{"type": "ExternalAuth", "externalAuth": auth}]});
+        let route = json!({"parentRefs": [{"name": "public"}], "rules": [rule]});
+        for (group, kind, spec) in [
+            ("isthmus.dev", "ExternalAuthorization", provider),
+            ("gateway.networking.k8s.io", "HTTPRoute", route),
+        ] {
+            let mut object = build_object(kind, "it", &spec);
+            object.body = object.body.replace("networking.istio.io", group).into();
+            let warning = upgrade::warn_about_new_effects(&View::default(), &crate::rules::ParsedObject::parse(object));
+            assert_eq!(warning.is_some(), is_named, "{spec}");
+        }
+    }
+}

@@ -4,6 +4,7 @@
 use crate::{
     rules::{
         FieldFinding, ParsedObject, RouteRule, RuleHost, Spec,
+        access::ExtAuthzOptions,
         gateway::{ListenerSpec, TerminateMode},
     },
     view::View,
@@ -12,6 +13,14 @@ use crate::{
 /// Returns a warning if the object does more than it did below feature level 13.
 #[must_use]
 pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<FieldFinding> {
+    if has_header_pattern(&parsed.rule) {
+        let text = format!(
+            "{} has a header pattern, which proxies below feature level 13 ignore, so a client can forge the \
+             authorizer's headers; until they are upgraded, also list each name",
+            parsed.object.id
+        );
+        return Some(FieldFinding::warning("spec", text));
+    }
     let is_place = |(key, _): (&str, &str)| key.starts_with("topology.");
     let is_external = |host: &RuleHost| match host {
         RuleHost::Service(name) => view
@@ -107,4 +116,19 @@ pub fn warn_about_new_effects(view: &View, parsed: &ParsedObject) -> Option<Fiel
         parsed.object.id
     );
     Some(FieldFinding::warning("spec", text))
+}
+
+fn has_header_pattern(spec: &Spec) -> bool {
+    let has_pattern = |options: &ExtAuthzOptions| {
+        let mut entries = options.request_headers.iter().chain(&options.response_headers);
+        entries.any(|it| it.as_str().contains('*'))
+    };
+    match spec {
+        Spec::Provider(provider) => has_pattern(&provider.options),
+        Spec::Routes(routes) => {
+            let mut filters = routes.rules.iter().filter_map(|rule| rule.external_auth.as_ref());
+            filters.any(|filter| has_pattern(&filter.options()))
+        }
+        _ => false,
+    }
 }
