@@ -1,5 +1,6 @@
 """The OPA guide with the stock binary, and what happens when OPA gives no decision."""
 
+import gzip
 import json
 import shlex
 import signal
@@ -105,6 +106,17 @@ def check_input(port: int) -> None:
     expect("a form", echo(Request("/echo", FORM, b"a=1&b=\xff"))["parsed_body"], {"a": ["1"], "b": ["\ufffd"]})
     # open-policy-agent/opa#5081: invalid JSON counts as a failure of the authorizer.
     expect("invalid JSON", Request("/echo", JSON, b'1,"parsed_path":[]').send(port).status, 400)
+    # open-policy-agent/opa-envoy-plugin#256: an escaped slash fails.
+    for kind, parsed in (("application/json-rpc", "/"), ("text/plain", None)):
+        seen = echo(Request("/echo", {"content-type": kind}, rb'"\/"'))
+        expect(kind, (seen["parsed_body"], seen["truncated_body"]), (parsed, not parsed))
+    for request in (
+        *map(Request, ("/echo/.%2Fa", "/echo/%2Fa", "/echo//a")),
+        Request("/echo", {"Content-Type": "text/plain"} | JSON, b"{}"),
+        Request("/echo", {"content-type": "text/plain, application/json"}, b"{}"),
+        Request("/echo", FORM | {"content-encoding": "gzip"}, gzip.compress(b"a=1")),
+    ):
+        expect(f"the ambiguous {request}", request.send(port).status, 400)
 
 
 def check_decisions(mesh: Mesh) -> None:
@@ -113,7 +125,7 @@ def check_decisions(mesh: Mesh) -> None:
     opa = start_opa(mesh, opa_port, CASES)
     mesh.start_region("eu")
     start_backend(mesh)
-    mesh.start_proxy("eu", "opa", NAMESPACE, services=[Service("opa", 8181, opa_port)])
+    mesh.start_proxy("eu", "opa", NAMESPACE, services=[Service("opa", 8181, opa_port)], labels={"app": "opa"})
     spec: Json = {"address": "opa.shop:8181", "protocol": "OPA", "opa": {"path": "cases/decide"}, "timeout": "100s"}
     spec |= {"failOpen": True, "forwardBody": {"maxSize": 1 << 20}}
     provider = build_object("isthmus.dev/v1", "ExternalAuthorization", "opa", spec)
@@ -155,6 +167,11 @@ def check_decisions(mesh: Mesh) -> None:
     expect_refusal(lambda: mesh.apply("eu", [build_route("pay", ["http"], build_rule("/", "pay", auth))]), "GRPC, HTTP")
     mesh.kill(opa)
     expect("failOpen without OPA", decide(False).send(port).status, 200)
+    start_opa(mesh, opa_port, CASES)
+    eventually("after a restart", lambda: decide(False).send(port).status, 403)
+    nobody = {"selector": {"matchLabels": {"app": "opa"}}}
+    mesh.apply("eu", [build_object("security.istio.io/v1", "AuthorizationPolicy", "nobody", nobody)])
+    eventually("OPA's proxy denies the check", lambda: decide(True).send(port).status, 403)
 
 
 def check_older_proxy(mesh: Mesh, previous: Path | None) -> None:

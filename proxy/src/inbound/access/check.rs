@@ -99,7 +99,7 @@ impl CheckedRequest<'_> {
             (Some(_), _) if is_http && self.build_http_check(options).is_none() => {
                 Err(DenialResponse::malformed_path())
             }
-            (Some(head), _) if options.is_opa() => opa::check_parsable(&self.build_http_attributes(head, options)),
+            (Some(head), _) if options.is_opa() => opa::check_parsable(head, self.forwarded_body(options)),
             _ => Ok(()),
         }
     }
@@ -243,7 +243,7 @@ pub(crate) fn read_check_response(
     let code = head.status.as_u16();
     if options.is_opa() {
         // OPA reports an error in a policy with 500. Higher codes come from a proxy in front of it.
-        if code > 500 || head.headers.contains_key(REASON) {
+        if code > 500 {
             return Err(CheckError::Status(format!("HTTP {code}")));
         }
         let decision = opa::read_decision(code, body).map(read_grpc_decision);

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use http::StatusCode;
+use bytes::Bytes;
+use http::{StatusCode, header, request};
 use mesh::traffic::Reason;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
@@ -18,15 +19,36 @@ use super::{
 };
 
 /// Refuses a request that the policy and the application could read differently.
-pub(super) fn check_parsable(http: &HttpRequest) -> Result<(), DenialResponse> {
-    let path = decode_query_text(split_target(http).0);
-    if path.split(['/', '\\', ';']).any(|segment| segment == "..") {
+pub(super) fn check_parsable(head: &request::Parts, body: Option<&Bytes>) -> Result<(), DenialResponse> {
+    let path = decode_query_text(head.uri.path());
+    let has_dot_segment = path.split(['/', '\\', ';']).any(|it| matches!(it, "." | ".."));
+    if has_dot_segment || path.trim_start_matches('/').contains("//") {
         return Err(DenialResponse::malformed_path());
     }
-    parse_body(http).map(drop).ok_or_else(|| {
-        let text = "isthmus: the request body is not valid JSON\n".to_owned();
-        DenialResponse::new(StatusCode::BAD_REQUEST, 3, Reason::BadRequest, text)
-    })
+    let Some(body) = body.filter(|body| !body.is_empty()) else {
+        return Ok(());
+    };
+    let mut types = head.headers.get_all(header::CONTENT_TYPE).iter();
+    let first = types
+        .next()
+        .map(|it| String::from_utf8_lossy(it.as_bytes()))
+        .unwrap_or_default();
+    let mut encodings = head.headers.get_all(header::CONTENT_ENCODING).iter();
+    let is_compressed = encodings.any(|it| it != "identity");
+    let has_several_types = types.next().is_some() || first.contains(',');
+    let problem = match BodyFormat::parse(&first) {
+        _ if has_several_types => "has several content types",
+        Some(BodyFormat::Form) if is_compressed => "is a compressed form",
+        Some(BodyFormat::Json) if !is_json(&String::from_utf8_lossy(body)) => "is not valid JSON",
+        _ => return Ok(()),
+    };
+    let text = format!("isthmus: the request body {problem}\n");
+    Err(DenialResponse::new(
+        StatusCode::BAD_REQUEST,
+        3,
+        Reason::BadRequest,
+        text,
+    ))
 }
 
 /// Returns the body of a query to the Data API.
@@ -41,17 +63,21 @@ pub(super) fn encode_input(check: &CheckRequest) -> Option<String> {
 }
 
 fn encode_parsed_fields(http: &HttpRequest) -> Option<String> {
-    let (path, query) = split_target(http);
+    let (path, query) = http.path.split_once('?').unwrap_or((http.path.as_str(), ""));
     let path = decode_query_text(path);
     let path: Value = path.trim_start_matches('/').split('/').collect();
-    let (query, body) = (parse_form(query)?, parse_body(http)?);
+    let content_type = http.headers.get("content-type").filter(|_| !http.body.is_empty());
+    let format = content_type.and_then(|it| BodyFormat::parse(it));
+    let body = match format {
+        // Passed as it is, which keeps its numbers exact.
+        Some(BodyFormat::Json) => is_json(&http.body).then(|| http.body.clone())?,
+        Some(BodyFormat::Form) => parse_form(&http.body)?,
+        None => "null".to_owned(),
+    };
+    let (query, is_unparsed) = (parse_form(query)?, format.is_none() && !http.body.is_empty());
     Some(format!(
-        r#""parsed_path":{path},"parsed_query":{query},"parsed_body":{body},"truncated_body":false"#
+        r#""parsed_path":{path},"parsed_query":{query},"parsed_body":{body},"truncated_body":{is_unparsed}"#
     ))
-}
-
-fn split_target(http: &HttpRequest) -> (&str, &str) {
-    http.path.split_once('?').unwrap_or((http.path.as_str(), ""))
 }
 
 /// Returns a JSON object with a list of values for each name.
@@ -65,19 +91,24 @@ fn parse_form(text: &str) -> Option<String> {
     serde_json::to_string(&form).ok()
 }
 
-/// Returns exactly one JSON value. A JSON body is validated and passed as it is, which keeps its numbers exact.
-fn parse_body(http: &HttpRequest) -> Option<String> {
-    let types = http.headers.get("content-type").filter(|_| !http.body.is_empty());
-    let types = types.map(|types| types.to_ascii_lowercase()).unwrap_or_default();
-    let media_type = types.split([';', ',', ' ', '\t']).next().unwrap_or_default();
-    if media_type == "application/json" || media_type.ends_with("+json") {
-        serde_json::from_str::<IgnoredAny>(&http.body).ok()?;
-        Some(http.body.clone())
-    } else if media_type == "application/x-www-form-urlencoded" {
-        parse_form(&http.body)
-    } else {
-        Some("null".to_owned())
+#[derive(Clone, Copy)]
+enum BodyFormat {
+    Json,
+    Form,
+}
+
+impl BodyFormat {
+    fn parse(content_type: &str) -> Option<Self> {
+        let media_type = content_type.split([';', ' ', '\t']).next()?.to_ascii_lowercase();
+        if media_type.starts_with("application/json") || media_type.ends_with("+json") {
+            return Some(Self::Json);
+        }
+        (media_type == "application/x-www-form-urlencoded").then_some(Self::Form)
     }
+}
+
+fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
 #[derive(Deserialize)]
