@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import re
 import shlex
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -75,6 +76,15 @@ def check_guide(mesh: Mesh) -> None:
         expect("concurrent requests", set(statuses), set(paths.items()))
     expect("TCP connections", [is_served(caller[PAY_TCP]) for caller in (web, cart)], [True, False])
 
+    def count_connections_of_ten_checks() -> int:
+        for _ in range(10):
+            ORDERS.send(web[PAY]).received()
+        return len(set(re.findall(r'"client_addr":"(.*?)".*Received request', opa.log.read_text())[-10:]))
+
+    eventually("connections to OPA", count_connections_of_ten_checks, 1)
+    mesh.kill(opa)
+    opa = start_opa(mesh, port, policy)
+    expect("with a closed idle connection", ORDERS.send(web[PAY]).status, 200)
     mesh.kill(opa)
     expect("without OPA", ORDERS.send(web[PAY]).status, 403)
     start_opa(mesh, port, policy)
