@@ -46,16 +46,17 @@ class Response:
 
 @dataclass(frozen=True)
 class Request:
-    """A POST if it has a body, and otherwise a GET."""
+    """By default a POST if it has a body, and otherwise a GET."""
 
     target: str
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
+    method: str = ""
 
     def send(self, port: int, source: str = "127.0.0.1") -> Response:
         headers = {"host": "shop.example", "user-agent": "Mozilla/5.0", "accept": "*/*", **self.headers}
         with closing(http.client.HTTPConnection("127.0.0.1", port, SETUP_TIMEOUT_SECONDS, (source, 0))) as connection:
-            connection.request("POST" if self.body else "GET", self.target, self.body, headers)
+            connection.request(self.method or ("POST" if self.body else "GET"), self.target, self.body, headers)
             response = connection.getresponse()
             return Response(response.status, response.headers, response.read().decode())
 

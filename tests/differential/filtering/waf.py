@@ -35,11 +35,14 @@ BLOCKED = {
     "crawler": Request("/", {"user-agent": "CCBot/2.0"}),
     "script in a form": Request("/", FORM, b"text=<script>alert(1)</script>"),
     "SQL in JSON": Request("/", JSON, b"""{"id": "1' OR '1'='1"}"""),
+    "SQL in a PUT": Request("/", FORM, b"id=1' OR '1'='1", "PUT"),
 }
 REQUESTS = BLOCKED | {
     "page": Request("/search?q=red+shoes", {"cookie": "session=abc"}),
     "form": Request("/", FORM | {"expect": "100-continue"}, b"name=Ann"),
     "JSON": Request("/", JSON, b'{"amount": 100}'),
+    # bunkerity/bunkerweb#19: the Core Rule Set refuses DELETE. kubernetes/ingress-nginx#5723: PATCH hangs.
+    **{method: Request("/", JSON, b"{}", method) for method in ("PUT", "PATCH", "DELETE")},
 }
 
 
@@ -131,6 +134,9 @@ def check_guide(mesh: Mesh) -> None:
 def check_faults(mesh: Mesh) -> None:
     shop = ProtectedShop(mesh)
     expect_upload(shop.port, 2_000_000)
+    Request("/", JSON | {"cookie": "a=" + "b" * 10_000}, b'{"a": "%s"}' % (b"red shoes " * 30_000)).send(
+        shop.port
+    ).received()
     with ThreadPoolExecutor(10) as pool:
         list(pool.map(lambda _: expect_verdicts("with ten clients", shop.port), range(20)))
     shop.nginx["eu"].process.send_signal(signal.SIGSTOP)
