@@ -83,12 +83,11 @@ async fn serve_query(context: &Arc<NodeContext>, peer: RegionId, query: Question
 async fn serve_tap_query(context: &Arc<NodeContext>, peer: &RegionId, tap: Tap, answer: &mut Answer) {
     // Peers may tap only a specific request ID or failed requests, never all traffic.
     let request_id = sanitize_to_string(&tap.request);
-    let has_request_id = !request_id.is_empty();
-    if has_request_id || tap.failed {
+    if !request_id.is_empty() || tap.failed {
         let tap = Tap {
             id: tap.id,
             service: sanitize_to_string(&tap.service),
-            request: request_id,
+            request: request_id.clone(),
             failed: tap.failed,
             kept_ms: tap.kept_ms,
             ..Tap::default()
@@ -105,9 +104,9 @@ async fn serve_tap_query(context: &Arc<NodeContext>, peer: &RegionId, tap: Tap, 
                 answer.sightings = reply.sightings;
                 answer.sightings.retain(|seen| is_visible_to_peer(&state, peer, seen));
                 // A trace may pass through a third region, and the peer already knows its ID.
-                if !has_request_id {
-                    answer.sightings.retain(|seen| !is_from_third_party(&state, peer, seen));
-                }
+                answer
+                    .sightings
+                    .retain(|seen| has_id(seen, &request_id) || !is_from_third_party(&state, peer, seen));
                 answer.sightings.truncate(SIGHTINGS_MAX);
             }
             Err(error) => {
@@ -125,6 +124,11 @@ fn is_visible_to_peer(state: &CatalogState, peer: &RegionId, seen: &Sighting) ->
     };
     state.export_audience(&service).includes(peer)
         || remote_serving_region(state, &service, &seen.region).as_ref() == Some(peer)
+}
+
+/// An open tap keeps its first filter, so its results need not match the latest query.
+fn has_id(seen: &Sighting, id: &str) -> bool {
+    !id.is_empty() && (seen.request_id == id || seen.trace_id == id)
 }
 
 /// Whether the caller is in neither this region's trust domain nor the peer's. An unreadable SPIFFE ID counts as such.
@@ -215,5 +219,11 @@ mod tests {
                 "{service} in {region:?}"
             );
         }
+    }
+
+    #[test]
+    fn query_names_only_the_request_with_its_id() {
+        let seen = sample_tapped_request("pay.shop", "eu");
+        assert_eq!(["r1", "x", ""].map(|id| has_id(&seen, id)), [true, false, false]);
     }
 }
