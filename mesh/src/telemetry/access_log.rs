@@ -30,6 +30,7 @@ use super::{
 use crate::{
     net::service_dialer::ServiceDialer,
     ops::MetricsRegistry,
+    quota::GcraLimiter,
     rules::telemetry::{AccessLogFilter, ReporterSide, TelemetrySpec},
     runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock},
     traffic::Reason,
@@ -39,6 +40,8 @@ use crate::{
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Enough for most lines.
 const LINE_BYTES: usize = 1_024;
+const ANONYMOUS_REFUSALS_PER_SECOND: f64 = 10.0;
+const ANONYMOUS_REFUSALS_BURST: f64 = 100.0;
 
 pub struct AccessLog {
     lines: Arc<TelemetryBuffer>,
@@ -49,6 +52,9 @@ pub struct AccessLog {
     server_filter: ArcSwap<AccessLogFilter>,
     /// Locked when a logged connection opens or ends. The listeners' limits bound it.
     open: Mutex<Slab<Arc<OpenConnection>>>,
+    /// Anybody can cause these lines, so they must not displace the others.
+    anonymous_refusals: GcraLimiter,
+    since: Instant,
 }
 
 impl AccessLog {
@@ -87,17 +93,19 @@ impl AccessLog {
             collector,
             server_filter: ArcSwap::default(),
             open: Mutex::default(),
+            anonymous_refusals: GcraLimiter::new(ANONYMOUS_REFUSALS_PER_SECOND, ANONYMOUS_REFUSALS_BURST),
+            since: clock::now(),
         });
         let writer = run_log_writer(Arc::clone(&log.lines), file, stop.clone());
-        tasks.spawn("access-log", ExitPolicy::Ignore, writer);
         let (ending, shutdown) = (Arc::clone(&log), tasks.shutdown().clone());
-        tasks.spawn("access-log-end", ExitPolicy::Ignore, async move {
+        let end = async move {
             shutdown.triggered().await;
             // These connections end with the process, which is too late for their lines.
             let open = ending.open.lock().clone();
             open.iter().for_each(|(_, connection)| connection.write_once());
             stop.trigger();
-        });
+        };
+        tasks.spawn("access-log", ExitPolicy::Ignore, async { tokio::join!(writer, end).0 });
         log
     }
 
@@ -164,7 +172,13 @@ impl OpenConnection {
         let Some(record) = self.record.lock().take() else {
             return;
         };
-        let Some(end) = record.end else { return };
+        let Some(end) = record.end.or(record.is_tcp.then_some(ConnectionEnd::Cut)) else {
+            return;
+        };
+        let is_limited = matches!(end, ConnectionEnd::Refused(..)) && record.caller.is_none();
+        if is_limited && self.log.anonymous_refusals.admit(self.log.since.elapsed()).is_err() {
+            return;
+        }
         let has_failed = matches!(end, ConnectionEnd::Broken | ConnectionEnd::Refused(..));
         if has_failed || self.filter == AccessLogFilter::All {
             let bytes = self.bytes.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
@@ -203,6 +217,13 @@ impl ConnectionLog {
         }
     }
 
+    /// For a connection that carries requests, which have their own lines.
+    pub fn discard(&self) {
+        if let Some(connection) = &self.0 {
+            *connection.record.lock() = None;
+        }
+    }
+
     pub fn set_end(&self, end: ConnectionEnd) {
         self.update(|record| record.end = Some(end));
     }
@@ -212,7 +233,8 @@ impl ConnectionLog {
         self.update(|record| {
             let flags = Reason::from_code(reason.as_bytes()).response_flags();
             record.end.get_or_insert(ConnectionEnd::Refused(reason, flags));
-            record.error = Some(error.to_string()).filter(|text| !text.is_empty());
+            let text = Some(error.to_string()).filter(|text| !text.is_empty());
+            record.error = text.or(record.error.take());
         });
     }
 }
@@ -273,8 +295,12 @@ mod tests {
         begin(AccessLogFilter::Off).refuse("unreachable", &"");
         begin(AccessLogFilter::From(400)).set_end(ConnectionEnd::Finished);
         begin(AccessLogFilter::Errors).refuse("unreachable", &"a\"\nb");
+        let http = begin(AccessLogFilter::All);
+        http.discard();
+        http.refuse("application-down", &"");
+        drop(http);
         let open = begin(AccessLogFilter::All);
-        open.set_end(ConnectionEnd::Cut);
+        open.update(|record| record.is_tcp = true);
         open.add_bytes(3, 4);
         tasks.shutdown().trigger();
         tasks.join(test_support::TEST_TIMEOUT).await.unwrap();

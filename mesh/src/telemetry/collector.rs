@@ -47,15 +47,14 @@ pub(super) fn read_log_collector(lookup: impl Fn(&str) -> Option<String>) -> Res
     if !is_selected || variable("OTEL_SDK_DISABLED").as_deref() == Some("true") {
         return Ok(None);
     }
-    let (default, path) = match read_log_variable(variable, "PROTOCOL").as_deref() {
-        Some("grpc") => ("http://localhost:4317", ""),
-        _ => ("http://localhost:4318", "/v1/logs"),
-    };
+    let is_grpc = read_log_variable(variable, "PROTOCOL").as_deref() == Some("grpc");
+    let path = if is_grpc { "" } else { "/v1/logs" };
     let base = variable("OTEL_EXPORTER_OTLP_ENDPOINT");
-    let base = base.as_deref().unwrap_or(default).trim_end_matches('/');
-    let (name, text) = match variable("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT") {
-        Some(text) => ("LOGS_ENDPOINT", text),
-        None => ("ENDPOINT", format!("{base}{path}")),
+    let (name, text) = match (variable("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT"), base) {
+        (Some(text), _) => ("LOGS_ENDPOINT", text),
+        (None, Some(base)) => ("ENDPOINT", format!("{}{path}", base.trim_end_matches('/'))),
+        // The SDKs' default, localhost, would override the region's collector.
+        (None, None) => return Err("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT is not set".to_owned()),
     };
     let uri = parse_log_collector_uri(&text).map_err(|error| format!("OTEL_EXPORTER_OTLP_{name}: {error}"))?;
     Ok(Some((uri, parse_headers(read_log_variable(variable, "HEADERS"))?)))
@@ -96,7 +95,6 @@ mod tests {
         for (variables, expected) in [
             (&[base][..], None),
             (&[on, base, ("OTEL_SDK_DISABLED", "true")], None),
-            (&[on], Some("http://localhost:4318/v1/logs")),
             (&[on, base], Some("http://c:1/v1/logs")),
             (
                 &[on, base, ("OTEL_EXPORTER_OTLP_LOGS_PROTOCOL", "grpc")],
@@ -110,6 +108,7 @@ mod tests {
             let found = read(variables).unwrap().map(|(uri, _)| uri.to_string());
             assert_eq!(found.as_deref(), expected, "{variables:?}");
         }
+        assert!(read(&[on]).unwrap_err().ends_with("is not set"));
         let error = read(&[on, ("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "c:1")]).unwrap_err();
         assert!(error.starts_with("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT: "), "{error}");
     }

@@ -23,6 +23,8 @@ pub struct ConnectionRecord {
     pub(super) reporter: &'static str,
     /// `None` until it is relayed or refused. Such a connection gets no line: it is a health check, or carries requests.
     pub(super) end: Option<ConnectionEnd>,
+    /// Set before dialing, so that a connection that is canceled without an end counts as cut.
+    pub is_tcp: bool,
     pub error: Option<String>,
     pub service: String,
     pub caller: Option<String>,

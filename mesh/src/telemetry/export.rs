@@ -182,11 +182,8 @@ impl BatchExporter {
     }
 
     fn build_post(&self, target: &str) -> request::Builder {
-        // Not sampled, or the collector's own proxy would make a span of each export.
-        let post = Request::post(target).header(
-            "traceparent",
-            format!("00-{:032x}-{:016x}-00", fastrand::u128(1..), fastrand::u64(1..)),
-        );
+        // Opts out of tracing, or the collector's own proxy would make spans of exports.
+        let post = Request::post(target).header("b3", "0");
         self.headers
             .iter()
             .fold(post, |post, (name, value)| post.header(name, value))

@@ -7,6 +7,7 @@ use mesh::{
     edge::{CompiledGateway, EdgeRule, ListenerProtocol},
     model::Protocol,
     route::Destination,
+    telemetry::ConnectionLog,
     traffic::Reason,
 };
 use tracing::debug;
@@ -29,6 +30,7 @@ pub(super) async fn serve_tcp_connection(
     worker: usize,
     connection: &EdgeConnection,
     client: &mut impl RelayStream,
+    log: &ConnectionLog,
 ) -> Result<(), NoRouteError> {
     // The relay undoes this when the connection ends cleanly.
     begin_relay(client.socket());
@@ -37,8 +39,6 @@ pub(super) async fn serve_tcp_connection(
         .cloned()
         .ok_or(NoRouteError)?;
     let (_, unrouted) = state.runtime.telemetry.unrouted();
-    let log = &state.runtime.telemetry.log_outbound(|| Some(connection.client));
-    log.update(|record| record.server_name = connection.server_name.as_deref().map(str::to_owned));
     let Some(revoked) = state.filter.admit_connection(connection).await else {
         unrouted.record_connect_result(Err(Reason::AccessDenied), Duration::ZERO);
         log.refuse(Reason::AccessDenied.code(), &"");

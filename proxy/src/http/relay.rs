@@ -82,7 +82,7 @@ pub(crate) async fn relay_streams(
     let copied = copy_both_directions(&mut first, &mut second, idle, flow, log).await;
     log.set_end(match &copied {
         Ok(_) => ConnectionEnd::Finished,
-        Err(error) if error.to_string() == IDLE_TIMEOUT => ConnectionEnd::Idle,
+        Err(error) if log.is_enabled() && error.to_string() == IDLE_TIMEOUT => ConnectionEnd::Idle,
         Err(_) => ConnectionEnd::Broken,
     });
     if let Err(error) = &copied {

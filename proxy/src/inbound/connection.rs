@@ -56,7 +56,8 @@ impl InboundConnectionError {
     pub(super) fn log_refusal(&self, log: &ConnectionLog) {
         let reason = match self {
             Self::Denied(denied) => denied.reason_code(),
-            Self::Tls(error) if CertVerifyError::from_io_error(error).is_none() => return,
+            Self::Tls(error) if error.kind() != std::io::ErrorKind::InvalidData => return,
+            Self::Tls(error) if CertVerifyError::from_io_error(error).is_none() => "tls-handshake",
             Self::Tls(_) | Self::Caller(_) => "bad-certificate",
             Self::Application(_) | Self::Blocked => Reason::ApplicationDown.code(),
             Self::Injected => Reason::FaultInjected.code(),

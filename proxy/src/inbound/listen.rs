@@ -227,6 +227,9 @@ async fn serve_admitted_connection(
             caller.is_from_proxy = mux::MuxVersion::from_alpn(stream.get_ref().1.alpn_protocol()).is_some();
             let caller = Arc::new(caller);
             let called = Some(&service).filter(|_| is_called_by_name(shared, &stream));
+            if !called.is_some_and(|it| shared.service_gate.is_blocked(it)) {
+                log.discard();
+            }
             let inactive = std::pin::pin!(shared.service_gate.wait_until_inactive(called));
             return tokio::select! {
                 biased; // no request reaches an endpoint that is not active

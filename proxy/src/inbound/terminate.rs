@@ -123,6 +123,7 @@ async fn serve_tls(
     let replaced = wait_until_outdated(shared, || find_listener(shared, to).as_ref() == Some(&listener));
     let (read, write) = tokio::io::split(&mut stream);
     let is_aborted = if endpoint.protocol.is_http() {
+        log.discard();
         let caller = Arc::new(InboundHandler::new(local, service.as_ref(), &endpoint, origin, edge));
         let (writer, retire) = (Http1Writer::new(write), wait_until_retired(shared, replaced));
         let served = detect_and_serve_http(&caller, read, writer, FlowControlWindows::default(), retire);

@@ -38,6 +38,8 @@ use crate::http::headers::{REQUEST_ID, get_header_str};
 /// The limit of late spans: enough for examples, and few enough that an outage does not flood the collector.
 const LATE_PER_SECOND: f64 = 5.0;
 const LATE_BURST: f64 = 20.0;
+/// Unrelated clients may send the same shorter request ID.
+const UNIQUE_ID_BYTES_MIN: usize = 16;
 
 /// Makes sampling decisions and queues finished spans for export.
 pub(super) struct RequestTracer {
@@ -136,7 +138,8 @@ impl RequestTracer {
             return None;
         }
         let mut late = self.build_trace(plan, headers, side, caller);
-        if let (None, Some(id)) = (caller, get_header_str(headers, REQUEST_ID)) {
+        let id = get_header_str(headers, REQUEST_ID).filter(|id| id.len() >= UNIQUE_ID_BYTES_MIN);
+        if let (None, Some(id)) = (caller, id) {
             // Every proxy derives the same trace ID.
             let uuid = u128::from_str_radix(&id.replace('-', ""), 16);
             late.trace = uuid.unwrap_or_else(|_| stable_hash(id.as_bytes()).into()).max(1);

@@ -1,6 +1,7 @@
 """Access logs at a collector: of every hop, and while the collector fails."""
 
 import itertools
+import json
 import signal
 import socket
 import struct
@@ -8,10 +9,10 @@ import time
 
 from differential.checks import call, eventually, expect, expect_refusal
 from differential.edge.objects import build_gateway, build_object, build_route
-from differential.mesh import HOST_ADDRESS, Proxy, Service, Upstream, allocate_port, try_program
+from differential.mesh import HOST_ADDRESS, Daemon, Proxy, Service, Upstream, allocate_port, try_program
 from differential.servers import BackgroundServer, HttpHandler
 from differential.telemetry.collector import Collector
-from differential.telemetry.site import Site, read_counter
+from differential.telemetry.site import GUIDE, Site, read_counter
 
 LOG_ALL = 'telemetry.access_log = "all"'
 REDIS = Upstream("cache.shop", 6379)
@@ -85,7 +86,7 @@ def check_gateways(site: Site) -> None:
     web = site.start_proxy("eu", "web", "shop", upstreams=[Upstream("down.shop", 1)])
     expected: list[dict[str, object]] = [
         {"by": "eu-public", "service": "cache.shop:6379", "bytes_received": 14, "bytes_sent": 7},
-        {"by": "eu-public", "response_code_details": "no-route"},
+        {"by": "eu-public", "response_code_details": "no-route", "service": f"unknown:{unrouted}"},
         {"by": "eu-gateway", "response_code_details": "not-tls"},
         {"by": "eu-egress-gateway", "service": partner, "upstream_host": partner, "caller": WEB},
         # envoyproxy/envoy#19035: failed attempts to connect must be visible.
@@ -102,6 +103,55 @@ def check_gateways(site: Site) -> None:
     eventually("missing records", list_missing, [])
     collector.url = "otel:4317"
     expect_refusal(lambda: site.apply_guide("eu", collector), "/v1/logs")
+
+
+def check_handshakes(site: Site) -> None:
+    """istio/istio#29565, #29300 and #58281: a failed handshake has a line, with its cause."""
+    web, pay = site.start_shop(LOG_ALL)
+    port, name = allocate_port(), "outbound_.80_._.pay.shop.svc.cluster.local"
+    tls = {"mode": "Terminate", "options": {"gateway.istio.io/tls-terminate-mode": "ISTIO_MUTUAL"}}
+    site.apply("eu", [build_gateway({"name": "tls", "port": port, "protocol": "HTTPS", "tls": tls})])
+    ingress = site.start_ingress(
+        "eu", "public", "shop", 'ingress = { gateway = "public", bind = "127.0.0.1" }\n' + LOG_ALL
+    )
+
+    def read_refusals(daemon: Daemon) -> list[dict[str, object]]:
+        return [json.loads(it) for it in daemon.log.read_text().split("\n")[:-1] if '"tls-handshake"' in it]
+
+    def connect_without_certificate() -> list[bool]:
+        for to in (pay.inbound, port):
+            try_program("curl", "--insecure", "--connect-to", f"::127.0.0.1:{to}", f"https://{name}")
+        return [bool(read_refusals(it)) for it in (pay, ingress)]
+
+    began = time.monotonic()
+    eventually("both log it", connect_without_certificate, [True, True])
+    for daemon in (pay, ingress):
+        assert read_refusals(daemon)[0]["upstream_transport_failure_reason"]
+    expect("SNI", read_refusals(ingress)[0]["requested_server_name"], name)
+
+    for _ in range(400):
+        with socket.create_connection(("127.0.0.1", pay.inbound)) as client:
+            client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+            client.recv(1)
+    call(web, "http://pay.shop/last")
+    eventually("requests are still logged", lambda: '"/last"' in pay.log.read_text())
+    assert 100 <= len(read_refusals(pay)) <= 101 + 10 * (time.monotonic() - began)
+
+
+def check_meshed_collector(site: Site) -> None:
+    collector = Collector()
+    collector.start_grpc()
+    collector.url = "http://otel.observability:4317"
+    web, _ = site.start_shop("")
+    site.cli("eu", "apply", "-f", "-", stdin=GUIDE.split("```yaml")[2].split("```")[0])
+    service = Service("otel", 4317, collector.port, "grpc")
+    otel = site.start_proxy("eu", "otel", "observability", services=[service], labels={"app": "otel"})
+    site.apply_guide("eu", collector)
+    eventually("the log is on", lambda: bool(call(web, "http://pay.shop/")) and "start_time" in web.log.read_text())
+    for path in ("/first", "/second"):
+        call(web, f"http://pay.shop{path}")
+        collector.wait_for(by="eu-web", path=path)
+    assert "LogsService" not in otel.log.read_text() + web.log.read_text()
 
 
 def check_shutdown(site: Site) -> None:

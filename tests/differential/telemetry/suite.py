@@ -10,10 +10,16 @@ GROUPS: Groups[Site] = {
     "default": {
         "regions": logs.check_regions,
         "gateways": logs.check_gateways,
+        "handshakes": logs.check_handshakes,
         "collector-outages": logs.check_collector_outages,
         "late-spans": traces.check_late_spans,
     },
-    "more": {"jaeger": traces.check_jaeger, "flood": logs.check_flood, "shutdown": logs.check_shutdown},
+    "more": {
+        "jaeger": traces.check_jaeger,
+        "flood": logs.check_flood,
+        "shutdown": logs.check_shutdown,
+        "meshed-collector": logs.check_meshed_collector,
+    },
     "figures": {"cpu": cpu.check_cpu},
 }
 

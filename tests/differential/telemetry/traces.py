@@ -28,6 +28,7 @@ def check_late_spans(site: Site) -> None:
     call(web, "http://pay.shop/slow", build_parent(1))
     call(web, "http://pay.shop/status/501", {"b3": "0"})
     call(web, "http://pay.shop/status/500", {"x-request-id": str(uuid.UUID(int=2))})
+    call(web, "http://pay.shop/status/500", {"x-request-id": "9"})
     call(web, f"http://{partner}/reset?key=secret", build_parent(3))
     with contextlib.suppress(http.client.HTTPException, ConnectionError):
         call(web, "http://pay.shop/truncated", build_parent(4))
@@ -52,6 +53,7 @@ def check_late_spans(site: Site) -> None:
     expect("at sampling 0", collector.find(by="eu-quiet", trace=f"{5:032x}"), [])
     expect("with b3: 0", collector.find(**{"url.path": "/status/501"}), [])
     collector.wait_for(by="eu-web", trace=f"{8:032x}")
+    expect("traces named after a short ID", collector.find(trace=f"{9:032x}"), [])
     exported = 200 - read_counter(web, "isthmus_spans_skipped_total")
     assert collector.find(by="eu-web", trace=f"{7:032x}") and exported <= allowed, (exported, allowed)
 

@@ -6,6 +6,7 @@ use futures_util::future::select;
 use mesh::{
     net::listen::{AcceptedConnection, BoundedAcceptor, reset_on_close},
     runtime::Shutdown,
+    telemetry::ConnectionLog,
 };
 use tokio::net::TcpStream;
 use tracing::debug;
@@ -41,7 +42,7 @@ impl PortAcceptor {
             Ok(permit) => permit,
             Err(refusal) => {
                 reset_on_close(&stream);
-                return self.record_refusal(peer, refusal);
+                return self.record_refusal(peer, refusal, &self.begin_log(peer));
             }
         };
         // Deregister the socket here; the worker registers it with its own reactor.
@@ -64,7 +65,15 @@ impl PortAcceptor {
     /// The handshake and the relay are boxed, so that an idle HTTP connection does not hold their memory.
     async fn serve(&self, worker: usize, socket: TcpStream, peer: SocketAddr, mut permit: ConnectionPermit) {
         let (context, state) = (&self.context, &self.context.state);
-        let handshake = Box::pin(establish_connection(context, self.port, socket, peer, &mut permit));
+        let log = self.begin_log(peer);
+        let handshake = Box::pin(establish_connection(
+            context,
+            self.port,
+            socket,
+            peer,
+            &mut permit,
+            &log,
+        ));
         let established = tokio::time::timeout(state.config.handshake_timeout, handshake).await;
         let EstablishedConnection {
             connection,
@@ -73,17 +82,18 @@ impl PortAcceptor {
             trust_loss,
         } = match established.unwrap_or(Err(Some(ConnectionRefusal::HandshakeTimeout))) {
             Ok(established) => established,
-            Err(Some(refusal)) => return self.record_refusal(peer, refusal),
+            Err(Some(refusal)) => return self.record_refusal(peer, refusal, &log),
             Err(None) => return,
         };
         let serving = pin!(async {
             if is_http {
+                drop(log);
                 let client = HttpClient::new(Arc::clone(context), worker, connection, &self.close);
                 client.serve(&mut stream, self.pools.of_worker(worker)).await;
             } else if let Err(NoRouteError) =
-                Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream)).await
+                Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream, &log)).await
             {
-                self.record_refusal(connection.client, ConnectionRefusal::NoRoute);
+                self.record_refusal(peer, ConnectionRefusal::NoRoute, &log);
             }
         });
         match trust_loss {
@@ -92,11 +102,18 @@ impl PortAcceptor {
         }
     }
 
+    fn begin_log(&self, peer: SocketAddr) -> ConnectionLog {
+        let client = || Some(SocketAddr::new(peer.ip().to_canonical(), peer.port()));
+        let log = self.context.state.runtime.telemetry.log_outbound(client);
+        log.update(|record| record.service = format!("unknown:{}", self.port));
+        log
+    }
+
     /// Anybody can cause a refusal, so it is counted, but logged only for debugging and in the access log.
-    fn record_refusal(&self, peer: SocketAddr, refusal: ConnectionRefusal) {
+    fn record_refusal(&self, peer: SocketAddr, refusal: ConnectionRefusal, log: &ConnectionLog) {
         debug!(port = self.port, %peer, ?refusal, "connection refused");
         self.context.metrics.record_refusal(refusal);
-        let log = self.context.state.runtime.telemetry.log_outbound(|| Some(peer));
+        log.update(|record| record.caller = None);
         log.refuse(REFUSAL_REASONS[refusal as usize], &"");
     }
 }

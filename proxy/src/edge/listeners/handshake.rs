@@ -9,6 +9,7 @@ use mesh::{
         hello::{ClientHelloError, HELLO_BYTES_MAX, HelloProgress, HelloReader},
         listen::reset_on_close,
     },
+    telemetry::ConnectionLog,
 };
 use rustls::HandshakeKind;
 use tokio::{io::AsyncRead, net::TcpStream};
@@ -50,6 +51,7 @@ pub(super) async fn establish_connection(
     mut socket: TcpStream,
     peer: SocketAddr,
     permit: &mut ConnectionPermit,
+    log: &ConnectionLog,
 ) -> HandshakeResult<EstablishedConnection> {
     let config = &context.state.config;
     let [peer, local]: [SocketAddr; 2] =
@@ -71,6 +73,7 @@ pub(super) async fn establish_connection(
         }
         let addresses = read_proxy_header(&mut socket, &mut buffered).await?;
         (connection.client, connection.local) = addresses.unwrap_or((peer, local));
+        log.update(|record| record.client = Some(connection.client));
     }
     // A load balancer that does not name its clients would be one source for all of them.
     if connection.client != peer || !config.is_trusted(peer.ip()) {
@@ -81,10 +84,11 @@ pub(super) async fn establish_connection(
     let protocol = protocol.ok_or(ConnectionRefusal::NoListener)?;
     if protocol == PortProtocol::Tls {
         connection.server_name = read_server_name(&mut socket, &mut buffered).await?;
+        log.update(|record| record.server_name = connection.server_name.as_deref().map(str::to_owned));
     }
     let io = ReadAheadSocket::with_buffered(socket, buffered);
     if protocol == PortProtocol::Tls {
-        return establish_tls(context, connection, io).await;
+        return establish_tls(context, connection, io, log).await;
     }
     Ok(EstablishedConnection {
         connection,
@@ -99,6 +103,7 @@ async fn establish_tls(
     context: &ListenerContext,
     mut connection: EdgeConnection,
     io: ReadAheadSocket,
+    log: &ConnectionLog,
 ) -> HandshakeResult<EstablishedConnection> {
     let (listener, loaded) = select_listener(&context.state, &connection).await?;
     let is_http = listener.protocol.is_http();
@@ -115,12 +120,14 @@ async fn establish_tls(
         let alpn = if offers_http { ALPN_HTTP } else { &[] };
         let refuse = |error: std::io::Error| {
             debug!(client = %connection.client, listener = &*listener.name, %error, "TLS handshake failed");
+            log.update(|record| record.error = Some(error.to_string()));
             ConnectionRefusal::TlsHandshake
         };
         if listener.uses_mesh_identity {
             let (identity, filter) = (&context.state.runtime.identity, &context.state.filter);
             let accepted = Box::pin(accept_mesh_client(identity, &listener, filter, alpn, io)).await;
             let (stream, caller, loss) = accepted.map_err(refuse)?;
+            log.update(|record| record.caller = Some(caller.to_string()));
             context.metrics.full_handshakes.increment(1);
             (connection.is_tls, connection.caller, connection.listener) = (true, Some(caller), Some(listener));
             return Ok(EstablishedConnection {

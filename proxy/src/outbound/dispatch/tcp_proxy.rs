@@ -8,7 +8,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesh::{net::listen::reset_on_close, route::RouteDecision, telemetry::ConnectionLog, traffic::Reason};
+use mesh::{
+    net::listen::reset_on_close,
+    route::RouteDecision,
+    telemetry::{ConnectionEnd, ConnectionLog},
+};
 use tokio::{io::ReadBuf, net::TcpStream};
 use tracing::{debug, info, warn};
 
@@ -67,6 +71,7 @@ pub(crate) async fn relay_to_backend(
     backend: &ConnectionBackend<'_>,
     log: &ConnectionLog,
 ) -> Result<bool, OutboundError> {
+    log.update(|record| record.is_tcp = true);
     let shared = &dispatcher.local.shared;
     match backend {
         ConnectionBackend::Service(route) => {
@@ -134,13 +139,12 @@ pub(crate) async fn connect_and_relay(
     let dialed = connector.dial_next().await;
     connector.log_attempts(log);
     let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
-    let Some(mut tunnel) = (connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await)
-        .inspect_err(|_| connector.log_attempts(log))?
-    else {
-        log.refuse(Reason::ClientLeft.code(), &"");
+    let confirmed = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await;
+    connector.log_attempts(log);
+    let Some(mut tunnel) = confirmed? else {
+        log.set_end(ConnectionEnd::Broken);
         return Ok(false);
     };
-    connector.log_attempts(log);
     log.add_bytes(tunnel.early_bytes as u64, 0);
     let record = connector.record_when_answered(&mut tunnel);
     let (flow, idle) = (&tunnel.endpoint.edge.flow, shared.settings.load().tunnel_idle);

@@ -13,6 +13,7 @@ use mesh::{
     model::{Protocol, ServiceName},
     route::{EgressAddressFilter, EgressGatewayTarget},
     runtime::clock,
+    telemetry::ConnectionEnd,
 };
 use tokio::{
     io::AsyncWriteExt,
@@ -124,6 +125,8 @@ impl EgressGatewayService {
         };
         log.address = io.socket().and_then(|socket| socket.peer_addr().ok());
         let idle = self.egress.shared.settings.load().tunnel_idle;
+        // The client may be gone before the relay starts.
+        log.client.log.set_end(ConnectionEnd::Broken);
         let relay = async {
             write_head(&mut stream, &response).await?;
             relay_streams(stream, io, idle, &log.flow, log.client.log).await
