@@ -15,24 +15,25 @@ CLIENTS = Path(__file__).parent / "clients"
 
 def exercise_client(lab: Lab, orders: Workload, port: int) -> None:
     for region in ("eu", "us"):
-        serves = ",".join(f"{name}.{lab.namespace}" for name in ("pay-api", "old", "new"))
+        serves = ",".join(f"{name}.{lab.namespace}" for name in ("pay", "old-app", "new-app"))
         lab.mesh.cli(region, "accounts", "set", f"{lab.namespace}/pay", "--serves", serves)
     near, far = lab.start("pay-near"), lab.start("pay-far", region="us")
     wait_until("the client has registered", lambda: orders.get("agent/services"))
     [through_mesh] = wait_for(near, "orders", "UP")
 
     # At first, only the peer has the service.
-    register(far, "PAY_API", metadata={"note": "<a> & é", "not/xml": "b"})
-    lab.mesh.export("us", f"pay-api.{lab.namespace}")
-    eventually(lambda: fetch_page(port, "/call/pay_api"), (200, "pay-far"))
+    register(far, "PAY", metadata={"note": "<a> & é", "not/xml": "b"})
+    lab.mesh.export("us", f"pay.{lab.namespace}")
+    eventually(lambda: fetch_page(port, "/services")[1], "orders pay")
+    eventually(lambda: fetch_page(port, "/call/pay"), (200, "pay-far"))
     expect("/sa/orders" in far.app.last_headers["/"]["x-forwarded-client-cert"], True)
-    register(near, "PAY_API")
-    eventually(lambda: fetch_page(through_mesh, "/call/pay_api"), (200, "pay-near"))
+    register(near, "PAY")
+    eventually(lambda: fetch_page(through_mesh, "/call/pay"), (200, "pay-near"))
 
     # One service replaces another, which leaves Eureka's hash as it was.
-    for name in ("old", "new"):
+    for name in ("old_app", "new_app"):
         register(near, name)
-        eventually(lambda: fetch_page(port, "/services")[1], f"{name} orders pay_api")
+        eventually(lambda: fetch_page(port, "/services")[1], f"{name} orders pay")
         expect(send(near, "DELETE", f"apps/{name}/one")[0], 200)
 
     # polarismesh/polaris#669: a heartbeat for a lost instance must make the client register again.
@@ -41,12 +42,14 @@ def exercise_client(lab: Lab, orders: Workload, port: int) -> None:
     eventually(lambda: list(orders.get("agent/services")), [service_id])
 
     lab.mesh.kill(near.proxy)
-    expect({fetch_page(port, "/call/pay_api") for _ in range(20)}, {(200, "pay-far")})
+    expect({fetch_page(port, "/call/pay") for _ in range(20)}, {(200, "pay-far")})
 
 
 def check_python(lab: Lab) -> None:
     orders, port = lab.start("orders"), allocate_port()
-    with lab.background(sys.executable, str(CLIENTS / "python_client.py"), str(orders.port), str(port)):
+    command = [sys.executable, str(CLIENTS / "python_client.py"), str(orders.port), str(port)]
+    # The library would otherwise load all public roots for each request.
+    with lab.background(*command, SSL_CERT_FILE="", SSL_CERT_DIR=str(lab.mesh.directory)):
         exercise_client(lab, orders, port)
 
 
