@@ -3,6 +3,7 @@
 import json
 import signal
 import time
+from pathlib import Path
 from xml.etree import ElementTree
 
 from differential.consul_api.figures import add_services
@@ -116,6 +117,8 @@ def check_restarts(lab: Lab) -> None:
     register(web, "web")
     send(web, "PUT", "apps/web/one/status?value=OUT_OF_SERVICE")
     [port] = wait_for(web, "pay", "UP")
+    # Keeps the kernel from giving the port to another socket of the suite's network namespace while the proxy is down.
+    Path("/proc/sys/net/ipv4/ip_local_reserved_ports").write_text(str(port))
     web.proxy.process.stop()
     lab.mesh.restart(web.proxy)
     expect_unchanged()
