@@ -5,12 +5,14 @@ use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use mesh::{
     consul::{AddressMode, LoopbackForwarder},
     model::{Endpoint, View},
     net::listen::{BoundedAcceptor, listen_tcp},
+    ops::LogThrottle,
     runtime::{
         ExitPolicy, Shutdown,
         handover::{HANDOVER, carry_state},
@@ -61,6 +63,7 @@ pub(super) struct LoopbackListeners {
     listeners: Mutex<HashMap<SocketAddr, LoopbackListener>>,
     /// The ports in the file, by target. Held while it is written.
     saved: tokio::sync::Mutex<HashMap<SocketAddr, u16>>,
+    warnings: LogThrottle,
     connections_max: usize,
     deps: ConsulDeps,
 }
@@ -71,6 +74,7 @@ impl LoopbackListeners {
         let listeners = Arc::new(Self {
             listeners: Mutex::default(),
             saved: tokio::sync::Mutex::default(),
+            warnings: LogThrottle::new(Duration::from_secs(300), 2),
             connections_max,
             deps: deps.clone(),
         });
@@ -108,6 +112,7 @@ impl LoopbackListeners {
         if numbers != *saved {
             match save_file(config.data_dir.join(FILE_NAME), ports).await {
                 Ok(()) => *saved = numbers,
+                Err(_) if !self.warnings.admit() => {}
                 Err(error) => warn!(%error, "cannot save {FILE_NAME} in data_dir; a restart will change the ports"),
             }
         }
@@ -121,7 +126,10 @@ impl LoopbackListeners {
             .is_some_and(|it| it.addresses == AddressMode::Loopback)
             && let Ok(bytes) = tokio::fs::read(config.data_dir.join(FILE_NAME)).await
         {
-            self.reopen(serde_json::from_slice(&bytes).unwrap_or_default());
+            let ports: Vec<OpenPort> = serde_json::from_slice(&bytes).unwrap_or_default();
+            let mut saved = self.saved.lock().await;
+            saved.extend(ports.iter().map(|(target, _, port)| (*target, *port)));
+            self.reopen(ports);
         }
     }
 
@@ -139,9 +147,11 @@ impl LoopbackListeners {
             listeners.retain(|target, listener| !listener.is_obsolete(*target, &view));
         }
         if listeners.len() >= LISTENERS_MAX {
-            return Err(io::Error::other(format!(
-                "{LISTENERS_MAX} are open; use traffic capture and consul.addresses = \"virtual\""
-            )));
+            let error = format!("{LISTENERS_MAX} are open; use traffic capture and consul.addresses = \"virtual\"");
+            if self.warnings.admit() {
+                warn!(service = %endpoint.service, %error, "cannot open a loopback port");
+            }
+            return Err(io::Error::new(io::ErrorKind::QuotaExceeded, error));
         }
         let socket = listen_tcp((Ipv4Addr::LOCALHOST, port).into()).map_err(io::Error::other)?;
         let (address, stop) = (socket.local_addr()?, deps.tasks.shutdown().child());

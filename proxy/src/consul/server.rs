@@ -255,16 +255,16 @@ impl ApiListener {
                 access.require_write()?;
                 let api = Arc::clone(&self.api);
                 let writing = async move { Box::pin(api.write_eureka(write, &body)).await };
-                self.finish_write(writing).await.map(|()| String::new())
+                self.finish_write(writing).await.map(|()| Bytes::new())
             }
         };
         let (status, text) = match result {
             Ok(text) if head.method == Method::POST => (StatusCode::NO_CONTENT, text),
             // Clients would try to read a body as an instance, and fail instead of registering again.
-            Err(ApiError::NotFound(..)) => (StatusCode::NOT_FOUND, String::new()),
+            Err(ApiError::NotFound(..)) => (StatusCode::NOT_FOUND, Bytes::new()),
             other => (StatusCode::OK, other?),
         };
-        Ok(self.count_response(status, content_type, Bytes::from(text)))
+        Ok(self.count_response(status, content_type, text))
     }
 
     /// A task finishes the write even if the client disconnects.

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use mesh::{consul::CheckStatus, model::ServiceName};
 use serde_json::{Value, json};
 use tracing::warn;
 
 use super::{
-    listing::{format_applications, format_instance, instances_of},
+    listing::{find_spelling, format_instance},
     request::{
         DOWN, EurekaRead, EurekaWrite, InstanceKey, OUT_OF_SERVICE, UNKNOWN, UP, normalize_name, parse_instance,
         parse_status,
@@ -17,6 +18,7 @@ use super::{
 use crate::consul::{
     agent::RegistrationRequest,
     api::ConsulApi,
+    blocking::QueryResult,
     error::{ApiError, ApiResult},
     query::{CatalogQuery, QueryParams, QueryScope},
     registration::EUREKA_VIP_KEY,
@@ -29,52 +31,60 @@ pub(in crate::consul) enum BodyFormat {
     Xml,
 }
 
+impl BodyFormat {
+    fn encode(self, root: &str, content: &Value) -> Bytes {
+        Bytes::from(match self {
+            Self::Json => json!({root: content}).to_string(),
+            Self::Xml => format_element(root, content),
+        })
+    }
+}
+
 impl ConsulApi {
     pub(in crate::consul) async fn read_eureka(
         &self,
         route: &EurekaRead,
         format: BodyFormat,
         is_remote: bool,
-    ) -> ApiResult<String> {
-        let (root, mut body) = self.build_eureka_body(route, is_remote).await?;
-        if format == BodyFormat::Json {
-            return Ok(json!({root: body}).to_string());
-        }
-        if *route == EurekaRead::Delta {
-            // py-eureka-client drops the new applications of a delta, so the counts would match after one service
-            // replaced another. A hash that never matches makes it fetch the full list.
-            (body["apps__hashcode"], body["application"]) = (json!("RELOAD"), json!([]));
-        }
-        Ok(format_element(root, &body))
-    }
-
-    /// Returns the name of the root element and its content.
-    async fn build_eureka_body(&self, route: &EurekaRead, is_remote: bool) -> ApiResult<(&'static str, Value)> {
+    ) -> ApiResult<Bytes> {
         let app = match route {
             EurekaRead::Applications | EurekaRead::Delta => None,
             EurekaRead::Vip(app) | EurekaRead::Application(app) => Some(app.as_str()),
             EurekaRead::Instance(key) => match self.agent.snapshot().services.get(&key.service_id()) {
-                Some(service) => return Ok(("instance", format_own_instance(key, service))),
-                None => Some(key.app.as_str()),
+                Some(service) if !is_remote => return Ok(format.encode("instance", &format_own_instance(key, service))),
+                _ => Some(key.app.as_str()),
             },
         };
-        let (version, mut applications) = self.fetch_applications(app, is_remote).await?;
+        let (version, body) = self.fetch_applications(app, is_remote).await?;
+        let parse = || serde_json::from_slice::<Value>(&body).expect("results are JSON")["applications"].take();
         match route {
             EurekaRead::Application(app) => {
-                let found = applications.pop().map(|it| ("application", it));
-                found.ok_or_else(|| ApiError::NotFound("application", app.clone()))
+                let (list, name) = (parse(), app.to_ascii_uppercase());
+                // Any spelling will do if this one is not listed.
+                let found = items_of(&list["application"]).min_by_key(|it| it["name"] != name);
+                let found = found.ok_or_else(|| ApiError::NotFound("application", app.clone()))?;
+                Ok(format.encode("application", found))
             }
             EurekaRead::Instance(key) => {
-                let found = instances_of(&applications).find(|it| it["instanceId"] == key.id);
-                let found = found.map(|it| ("instance", it.clone()));
-                found.ok_or_else(|| ApiError::NotFound("instance", key.id.clone()))
+                let list = parse();
+                let mut instances = items_of(&list["application"]).flat_map(|it| items_of(&it["instance"]));
+                let found = instances.find(|it| it["instanceId"] == key.id);
+                let found = found.ok_or_else(|| ApiError::NotFound("instance", key.id.clone()))?;
+                Ok(format.encode("instance", found))
             }
-            _ => Ok(("applications", format_applications(version, &applications))),
+            _ if format == BodyFormat::Json => Ok(body),
+            EurekaRead::Delta => {
+                // py-eureka-client drops the new applications of a delta, so the counts would match after one service
+                // replaced another. A hash that never matches makes it fetch the full list when the version changes.
+                let delta = json!({"versions__delta": version, "apps__hashcode": "RELOAD"});
+                Ok(format.encode("applications", &delta))
+            }
+            _ => Ok(format.encode("applications", &parse())),
         }
     }
 
-    /// Fails rather than return a part, because clients keep their last list after an error.
-    async fn fetch_applications(&self, app: Option<&str>, is_remote: bool) -> ApiResult<(u64, Vec<Value>)> {
+    /// Fails while endpoints are missing, because clients keep their last list after an error.
+    async fn fetch_applications(&self, app: Option<&str>, is_remote: bool) -> QueryResult {
         if self.watcher.demand.views().load().region().is_none() {
             return Err(ApiError::registry_unreachable());
         }
@@ -85,12 +95,9 @@ impl ConsulApi {
             let name = ServiceName::new(&normalize_name(app), own.clone());
             query.scope = name.map_or(QueryScope::Nothing, QueryScope::Service);
         }
-        let (version, body) = self.watcher.fetch(&query, 0, Duration::ZERO).await?;
+        let result = self.watcher.fetch(&query, 0, Duration::ZERO).await?;
         self.loopback.save(&self.agent.live.current()).await;
-        Ok((
-            version,
-            serde_json::from_slice(&body).expect("the result of a Eureka query is an array"),
-        ))
+        Ok(result)
     }
 
     /// Not cancel-safe.
@@ -143,6 +150,10 @@ impl ConsulApi {
     }
 }
 
+fn items_of(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
 /// The status in the instance's last registration.
 fn reported_status<'a>(key: &InstanceKey, service: &'a AgentService) -> &'a str {
     let check = service
@@ -162,7 +173,7 @@ pub(super) fn format_own_instance(key: &InstanceKey, service: &AgentService) -> 
     };
     let own = &service.registration;
     let mut instance = format_instance(
-        &own.name,
+        find_spelling(&own.name, &own.metadata.meta),
         &key.id,
         own.address.socket,
         status,

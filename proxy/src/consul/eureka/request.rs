@@ -137,12 +137,22 @@ pub(in crate::consul) fn parse_instance(
         return Err(ApiError::invalid("app", format!("must be {app:?}, as in the URL")));
     }
     let host: String = fields.take("hostName")?.ok_or_else(|| missing("hostName"))?;
+    let data_center: Value = fields.take("dataCenterInfo")?.unwrap_or_default();
+    // On EC2, a client without an ID sends its heartbeats for that of the machine.
+    let is_on_ec2 = to_text(&data_center["name"]).eq_ignore_ascii_case("amazon");
+    let machine = data_center["metadata"]["instance-id"].as_str().filter(|_| is_on_ec2);
+    let default_id = machine.unwrap_or(host.as_str()).to_owned();
     let key = InstanceKey {
         app: app.to_owned(),
-        id: fields.take("instanceId")?.unwrap_or_else(|| host.clone()),
+        id: fields.take("instanceId")?.unwrap_or(default_id),
     };
     let address: String = fields.take("ipAddr")?.unwrap_or(host);
     let port = parse_port(&fields.take::<Value>("port")?.unwrap_or_default())?;
+    let secure: Value = fields.take("securePort")?.unwrap_or_default();
+    if to_text(&secure["@enabled"]) == "true" && parse_port(&secure) == Ok(port) {
+        let reason = "is enabled and equals port; serve plain HTTP on port, since the mesh adds TLS";
+        return Err(ApiError::invalid("securePort", reason));
+    }
 
     let given: BTreeMap<String, Value> = fields.take("metadata")?.unwrap_or_default();
     // Java clients add the class of their map.

@@ -58,6 +58,7 @@ fn invalid_instances_name_the_field() {
         ("hostName", json!(null)),
         ("port", json!(65_536)),
         ("port", json!({"$": 80, "@enabled": false})),
+        ("securePort", json!({"$": 8080, "@enabled": "true"})),
         ("status", json!("FINE")),
         ("leaseInfo", json!({"durationInSecs": -1})),
         ("metadata", json!("text")),
@@ -96,8 +97,8 @@ fn instance_is_listed_only_under_spellings_of_its_service() {
 
 #[test]
 fn hash_counts_instances_in_the_order_of_their_statuses() {
-    let application = json!({"instance": [{"status": "UP"}, {"status": "DOWN"}, {"status": "UP"}]});
-    assert_eq!(format_applications(1, &[application])["apps__hashcode"], "DOWN_1_UP_2_");
+    let list = format_applications(&["UP", "DOWN", "UP"].map(|status| json!({"app": "PAY", "status": status})));
+    assert_eq!(list["applications"]["apps__hashcode"], "DOWN_1_UP_2_");
 }
 
 #[test]
