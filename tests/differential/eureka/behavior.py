@@ -65,6 +65,35 @@ def check_lease(lab: Lab) -> None:
     eventually(lambda: (send(second, "PUT", "apps/pay/one")[0], fetch_page(port, "/")[1]), (200, "pay-2"))
 
 
+def check_names(lab: Lab) -> None:
+    def list_names() -> dict[str, str]:
+        return {it["app"]: it["vipAddress"] for it in list_instances(first)}
+
+    lab.mesh.cli("eu", "accounts", "set", f"{lab.namespace}/pay", "--serves", f"pay-api.{lab.namespace}")
+    first, second = lab.start("pay-1"), lab.start("pay-2")
+    # ArthurHlt/go-eureka-client#10: an instance without vipAddress was not found.
+    register(first, "PAY_API", vipAddress="")
+    # spring-cloud/spring-cloud-netflix#1675: a double slash failed each heartbeat.
+    expect(send(first, "PUT", "/apps/PAY_API/one")[0], 200)
+    ec2 = {"name": "Amazon", "metadata": {"instance-id": "i-1"}}
+    register(second, "PAY-API", vipAddress="Pay-Api", instanceId=None, dataCenterInfo=ec2)
+    expect(send(second, "PUT", "apps/PAY-API/i-1")[0], 200)
+    eventually(list_names, {"PAY_API": "pay_api", "PAY-API": "Pay-Api,pay-api"})
+    for asked, listed in [("pay_api", "PAY_API"), ("pay.api", "PAY-API")]:
+        expect(json.loads(send(first, "GET", f"apps/{asked}")[1])["application"]["name"], listed)
+    expect(send(second, "DELETE", "apps/PAY-API/i-1")[0], 200)
+    eventually(list_names, {"PAY_API": "pay_api", "PAY-API": "pay-api"})
+
+
+def check_ports(lab: Lab) -> None:
+    """Metadata names only ports that the listed address has."""
+    pay, web = lab.start("pay"), lab.start("web", "[outbound]\ncapture = true")
+    register(pay, "pay", metadata={"gRPC_port": "80", "jmx.port": "9010"})
+    for reader, metadata in [(web, {"gRPC_port": "80"}), (pay, {})]:
+        wait_for(reader, "pay", "UP")
+        expect([it["metadata"] for it in list_instances(reader)], [metadata])
+
+
 def check_xml(lab: Lab) -> None:
     pay, text = lab.start("pay"), "</a><b c='d'>&amp;]]>\"\r\né😀"
     register(pay, "pay", instanceId="<&>", vipAddress="bank", metadata={"a": text, "b": "\x02", "c d": 1, "$": 2})
@@ -94,6 +123,7 @@ def check_refusals(lab: Lab) -> None:
         ("DELETE", "apps/pay/one", {"Origin": "null"}, "localhost", 403),
         ("GET", "apps", {"Host": "page.example"}, "localhost", 403),
         ("GET", "apps", {"Host": "localhost"}, HOST_ADDRESS, 403),
+        ("GET", "apps/pay/one", token, HOST_ADDRESS, 404),
         ("DELETE", "apps/pay/one", token, HOST_ADDRESS, 403),
     ]:
         expect((method, route, send(pay, method, route, None, headers, host)[0]), (method, route, status))
@@ -153,3 +183,10 @@ def check_large(lab: Lab) -> None:
         expect("UP_500_" in text, True)
     limited = lab.start("limited", "[outbound.demand]\nservices_max = 100")
     eventually(lambda: "outbound.everything" in send(limited, "GET", "apps")[1], True)
+
+
+def check_overflow(lab: Lab) -> None:
+    """With more services than loopback ports, those that have one are listed."""
+    add_services(lab, lab.namespace, 2050)
+    web = lab.start("web", "[outbound.demand]\nservices_max = 3000")
+    eventually(lambda: len(list_instances(web)), 2048)

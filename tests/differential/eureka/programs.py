@@ -33,7 +33,7 @@ def exercise_client(lab: Lab, orders: Workload, port: int) -> None:
     # One service replaces another, which leaves Eureka's hash as it was.
     for name in ("old_app", "new_app"):
         register(near, name)
-        eventually(lambda: fetch_page(port, "/services")[1], f"{name} orders pay")
+        eventually(lambda: fetch_page(port, "/services")[1], f"{name.replace('_', '-')} {name} orders pay")
         expect(send(near, "DELETE", f"apps/{name}/one")[0], 200)
 
     # polarismesh/polaris#669: a heartbeat for a lost instance must make the client register again.

@@ -16,10 +16,17 @@ GROUPS = {
         "guide": behavior.check_guide,
         "statuses": behavior.check_statuses,
         "lease": behavior.check_lease,
+        "names": behavior.check_names,
+        "ports": behavior.check_ports,
         "xml": behavior.check_xml,
         "refusals": behavior.check_refusals,
     },
-    "more": {"spring": programs.check_spring, "eviction": behavior.check_eviction, "large": behavior.check_large},
+    "more": {
+        "spring": programs.check_spring,
+        "eviction": behavior.check_eviction,
+        "large": behavior.check_large,
+        "overflow": behavior.check_overflow,
+    },
 }
 CHECKS = {name: check for group in GROUPS.values() for name, check in group.items()}
 
