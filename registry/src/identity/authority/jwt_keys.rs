@@ -1,7 +1,7 @@
 //! The keys that sign JWT-SVIDs. Each is derived from an issuing key, so all nodes agree on them and none is stored.
 //!
 //! A new key signs once it has been published for half of `rotation.publish_wait`. Its predecessor's tokens expire
-//! within the other half, because the catalog may then drop the old issuing key.
+//! within the other half, because the catalog may then drop the old issuing key. A renewal uses [`RENEWAL_OVERLAP`].
 
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ const SEED_LABEL: &[u8] = b"jwt-svid seed 1";
 const PAD_LABEL: &[u8] = b"jwt-svid previous seed 1";
 /// Makes a serial number positive, and one byte longer than a random one.
 const SERIAL_PREFIX: u8 = 0x40;
+/// Not a setting, because raising it would bring back a withdrawn key.
+const RENEWAL_OVERLAP: Duration = Duration::from_secs(48 * 3600);
 
 /// The keys that are published at one moment.
 pub(crate) struct JwtKeyRing {
@@ -41,26 +43,36 @@ impl JwtKeyRing {
     pub(crate) fn load(state: &CatalogState, publish_wait: Duration, now: Timestamp) -> Option<Self> {
         let authority = state.authority()?;
         let current = derive_secret(&authority.key, SEED_LABEL);
-        // Each seed but the last has an entry in `successors`: when the next one was published.
+        // Each seed but the last has an entry in `successors`: when the next one was published, and their overlap.
         let (mut seeds, mut successors) = (vec![current], Vec::new());
-        if let Some((previous, at)) = recover_previous_seed(authority)
-            && now < at.plus(publish_wait)
-        {
+        if let Some((previous, at)) = recover_previous_seed(authority) {
             seeds.insert(0, previous);
-            successors.push(at);
+            successors.push((at, RENEWAL_OVERLAP));
         }
         if let Some(RotationStage::Published { at, .. }) = state.rotation().map(|rotation| rotation.stage)
             && let Some(next) = state.next_root().filter(|next| next.authority.key != authority.key)
         {
             seeds.push(derive_secret(&next.authority.key, SEED_LABEL));
-            successors.push(at);
+            successors.push((at, publish_wait));
         }
-        let retired = successors.iter().rposition(|at| now >= at.plus(publish_wait / 2));
-        let signer = retired.map_or(0, |index| index + 1);
+        let count_past = |divisor: u32| {
+            let last = successors
+                .iter()
+                .rposition(|&(at, overlap)| now >= at.plus(overlap / divisor));
+            last.map_or(0, |index| index + 1)
+        };
+        let (withdrawn, retired) = (count_past(1), count_past(2));
         Some(Self {
-            keys: seeds.into_iter().map(derive_key_pair).collect::<Option<_>>()?,
-            signer,
-            signer_ends: successors[signer..].iter().min().map(|at| at.plus(publish_wait)),
+            keys: seeds
+                .into_iter()
+                .skip(withdrawn)
+                .map(derive_key_pair)
+                .collect::<Option<_>>()?,
+            signer: retired - withdrawn,
+            signer_ends: successors[retired..]
+                .iter()
+                .map(|&(at, overlap)| at.plus(overlap))
+                .min(),
         })
     }
 
@@ -186,6 +198,11 @@ mod tests {
         region.import(&signed).unwrap();
         region.apply([RotateStep::Publish]);
         let (published, switched) = (load_after(&region, 12), load_after(&region, 13));
+        let delayed = load_after(&region, 26);
+        assert!(
+            accepts(&switched, &delayed) && !accepts(&delayed, &before),
+            "a peer that is down does not keep the old key"
+        );
         region.apply([RotateStep::Sign]);
         assert_smooth_rotation(&[before, published, switched, load_after(&region, 26)]);
     }
@@ -200,7 +217,13 @@ mod tests {
         region
             .catalog
             .apply_command(CatalogCommand::PutAuthority(renewed.to_record()));
-        let [published, switched, after] = [12, 13, 26].map(|minutes| load_after(&region, minutes));
+        let [published, switched, after] = [23, 25, 49].map(|hours| load_after(&region, hours * 60));
+        let later = Timestamp(region.catalog.at).plus(RENEWAL_OVERLAP * 2);
+        let raised = JwtKeyRing::load(&region.catalog.state, RENEWAL_OVERLAP * 3, later).unwrap();
+        assert!(
+            !accepts(&raised, &before),
+            "a longer wait does not bring the old key back"
+        );
         assert_smooth_rotation(&[before, published, switched, after]);
     }
 
