@@ -38,7 +38,7 @@ use crate::{
     identity::{BootstrapTrust, ExpectedPeer, KeyRequest, LocalIdentity, Svid, SystemRole, TrustBundle, TrustDomain},
     model::{Timestamp, WorkloadId},
     net::{
-        grpc::{self, ChannelTimeouts, ClientCredentials},
+        grpc::{self, ChannelTimeouts, ClientCredentials, RefusalReason},
         nodes::RegistryNodes,
     },
     ops::MetricsRegistry,
@@ -235,11 +235,14 @@ async fn call_any_node<R, F: Future<Output = Result<Response<R>, Status>>>(
     domain: &TrustDomain,
     issue: impl Clone + FnOnce(Channel) -> F,
 ) -> Result<R, CertIssueError> {
+    // Waiting for a rate limit costs the registry less than a handshake.
+    let is_rate_limited = |status: &Status| RefusalReason::of(status) == RefusalReason::RateLimited;
     if let ClientCredentials::Identity(identity) = credentials
         && let Some(channel) = nodes.open_channel(identity)
-        && let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT / 2, issue.clone()(channel)).await
+        && let Ok(reply) = tokio::time::timeout(CALL_TIMEOUT / 2, issue.clone()(channel)).await
+        && reply.as_ref().err().is_none_or(is_rate_limited)
     {
-        return Ok(reply.into_inner());
+        return Ok(reply?.into_inner());
     }
     let addresses = &nodes.all_addresses();
     let attempt = async {

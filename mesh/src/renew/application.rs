@@ -23,7 +23,7 @@ pub async fn request_application_svid(identity: &LocalIdentity, nodes: &Registry
         .map_err(|error| error.to_string())
 }
 
-/// Makes a call on any node. The error is `PERMISSION_DENIED` if the workload is refused, and otherwise `UNAVAILABLE`.
+/// Makes a call on any node. The error is `UNAVAILABLE`, unless the workload is refused or the node is too old.
 pub async fn call_registry<R, F: Future<Output = Result<Response<R>, Status>>>(
     identity: &LocalIdentity,
     nodes: &RegistryNodes,
@@ -32,8 +32,8 @@ pub async fn call_registry<R, F: Future<Output = Result<Response<R>, Status>>>(
     let credentials = identity.clone().into();
     let reply = Box::pin(call_any_node(nodes, &credentials, &identity.trust_domain(), call)).await;
     reply.map_err(|error| match &error {
-        CertIssueError::Status(status) if status.code() == Code::PermissionDenied => {
-            Status::permission_denied(error.to_string())
+        CertIssueError::Status(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
+            Status::new(status.code(), error.to_string())
         }
         _ => Status::unavailable(error.to_string()),
     })

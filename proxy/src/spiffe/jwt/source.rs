@@ -41,6 +41,8 @@ pub(crate) struct JwtSource {
     cache: Mutex<JwtCache>,
     /// The error of the last call, if it failed. A leaf lock.
     failure: Mutex<Option<(Instant, Status)>>,
+    /// When the running call began. A leaf lock.
+    busy_since: Mutex<Option<Instant>>,
 }
 
 impl JwtSource {
@@ -58,6 +60,7 @@ impl JwtSource {
             jobs,
             cache: Mutex::default(),
             failure: Mutex::default(),
+            busy_since: Mutex::default(),
         });
         tasks.spawn_until_shutdown("jwt-svids", ExitPolicy::StopProcess, Arc::clone(&source).run(queue));
         source
@@ -70,11 +73,12 @@ impl JwtSource {
                 "this workload is revoked, or its certificate has expired",
             ));
         }
-        let has_failed = self.failure.lock().is_some();
+        let busy_for = self.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed());
         let wait = match self.cached(item) {
             Some(entry) if entry.is_fresh(clock::wall(), self.sequence()) => return Ok(entry.text),
-            Some(_) if has_failed => Duration::ZERO,
-            Some(_) => REFRESH_WAIT,
+            // The registry is slow, so another job would only fill the queue.
+            Some(entry) if busy_for >= REFRESH_WAIT => return Ok(entry.text),
+            Some(_) => REFRESH_WAIT.saturating_sub(busy_for),
             None => FETCH_WAIT,
         };
         let (reply, replied) = oneshot::channel();
@@ -93,7 +97,9 @@ impl JwtSource {
 
     async fn run(self: Arc<Self>, mut queue: mpsc::Receiver<FetchJob>) {
         while let Some((item, reply)) = queue.recv().await {
+            *self.busy_since.lock() = Some(clock::now());
             let result = Box::pin(self.refresh(item)).await;
+            *self.busy_since.lock() = None;
             let _ = reply.send(result); // The client may have stopped waiting.
         }
     }
