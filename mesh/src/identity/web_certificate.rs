@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use arc_swap::ArcSwap;
+use arc_swap::ArcSwapOption;
 use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
@@ -21,21 +21,22 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 pub struct WebCertificate {
     host: String,
     files: [PathBuf; 2],
-    current: ArcSwap<CertifiedKey>,
+    current: ArcSwapOption<CertifiedKey>,
     fallback: Arc<dyn ResolvesServerCert>,
 }
 
 impl WebCertificate {
-    /// Adds the certificate to `tls`. `files` are the chain and its key, as PEM. Blocking.
-    pub fn install(tls: &mut rustls::ServerConfig, host: String, files: [PathBuf; 2]) -> io::Result<Arc<Self>> {
+    /// Adds the certificate to `tls`. `files` are the chain and its key, as PEM. They need not exist yet. Blocking.
+    pub fn install(tls: &mut rustls::ServerConfig, host: String, files: [PathBuf; 2]) -> Arc<Self> {
+        let pair = read_key_pair(&files).inspect_err(|error| warn!(%error, %host, "cannot load the certificate"));
         let resolver = Arc::new(Self {
-            current: ArcSwap::from_pointee(read_key_pair(&files)?),
+            current: ArcSwapOption::new(pair.ok().map(Arc::new)),
             fallback: Arc::clone(&tls.cert_resolver),
             host,
             files,
         });
         tls.cert_resolver = Arc::clone(&resolver) as Arc<dyn ResolvesServerCert>;
-        Ok(resolver)
+        resolver
     }
 
     /// Follows changes of the files. Runs until dropped.
@@ -45,8 +46,8 @@ impl WebCertificate {
             let files = self.files.clone();
             let loaded = tokio::task::spawn_blocking(move || read_key_pair(&files)).await;
             match loaded.unwrap_or_else(|error| Err(io::Error::other(error))) {
-                Ok(pair) => self.current.store(Arc::new(pair)),
-                Err(error) => warn!(%error, host = %self.host, "cannot reload the certificate; keeping the last one"),
+                Ok(pair) => self.current.store(Some(Arc::new(pair))),
+                Err(error) => warn!(%error, host = %self.host, "cannot reload the certificate"),
             }
         }
     }
@@ -58,7 +59,7 @@ impl ResolvesServerCert for WebCertificate {
             .server_name()
             .is_some_and(|name| name.eq_ignore_ascii_case(&self.host))
         {
-            return Some(self.current.load_full());
+            return self.current.load_full();
         }
         self.fallback.resolve(hello)
     }

@@ -138,25 +138,23 @@ impl BoundListeners {
             context.tasks.spawn(name, ExitPolicy::StopProcess, served);
         }
         if let Some(listener) = self.bundle {
-            serve_bundle_endpoint(context, listener)?;
+            serve_bundle_endpoint(context, listener);
         }
         Ok(addresses)
     }
 }
 
-fn serve_bundle_endpoint(context: &Arc<NodeContext>, listener: TcpListener) -> Result<(), RegistryNodeError> {
+fn serve_bundle_endpoint(context: &Arc<NodeContext>, listener: TcpListener) {
     let (mut tls, tasks) = (context.identity.public_server_config(), &context.tasks);
     if let Some(issuer) = &context.jwt_issuer
         && let Some(files) = issuer.tls_files.clone()
     {
         let certificate = WebCertificate::install(Arc::make_mut(&mut tls), issuer.host.clone(), files);
-        let certificate = certificate.map_err(wrap_listen_error("listen.bundle with jwt.certificate"))?;
         tasks.spawn_until_shutdown("jwt-certificate", ExitPolicy::StopProcess, certificate.keep_reloaded());
     }
     let routes = api::build_bundle_router(Arc::clone(context));
     let served = mesh::admin::serve_https(listener, tls, routes, tasks.shutdown().clone());
     tasks.spawn("bundle", ExitPolicy::StopProcess, served);
-    Ok(())
 }
 
 fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, leases: ingest::LocalLeases) -> Routes {

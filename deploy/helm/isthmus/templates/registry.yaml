@@ -177,6 +177,9 @@ spec:
             - {{ printf "--set=jwt.issuer=%s" .Values.registry.jwtIssuer | quote }}
 {{- end }}
 {{- if .Values.registry.jwtTlsSecret }}
+{{- if not (and .Values.registry.jwtIssuer .Values.registry.bundleEndpoint) }}
+{{- fail "registry.jwtTlsSecret needs registry.jwtIssuer and registry.bundleEndpoint" }}
+{{- end }}
             - --set=jwt.certificate=/var/run/secrets/isthmus/jwt.crt
             - --set=jwt.key=/var/run/secrets/isthmus/jwt.key
 {{- end }}
@@ -273,7 +276,7 @@ spec:
             sources:
               - serviceAccountToken: {audience: isthmus, expirationSeconds: 3600, path: token}
 {{- if .Values.registry.jwtTlsSecret }}
-              - secret: {name: {{ .Values.registry.jwtTlsSecret | quote }}, items: [{key: tls.crt, path: jwt.crt}, {key: tls.key, path: jwt.key}]}
+              - secret: {name: {{ .Values.registry.jwtTlsSecret | quote }}, optional: true, items: [{key: tls.crt, path: jwt.crt}, {key: tls.key, path: jwt.key}]}
 {{- end }}
 {{- if .Values.signer }}
 {{- if .Values.signer.vault.address }}
