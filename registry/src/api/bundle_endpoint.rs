@@ -53,8 +53,10 @@ fn serve_document(context: &NodeContext, build: DocumentBuilder) -> Response {
 fn build_bundle(context: &NodeContext) -> Option<Value> {
     let bundle = TrustBundle::clone(context.replica.state().own_bundle()?).with_refresh_hint(BUNDLE_REFRESH_HINT);
     let mut document: Value = serde_json::from_str(&bundle.to_json()).ok()?;
-    let jwt_keys = load_jwt_keys(context).ok()?.public_keys(Some("jwt-svid"));
-    document["keys"].as_array_mut()?.extend(jwt_keys);
+    if context.jwt_issuer.is_some() {
+        let jwt_keys = load_jwt_keys(context).ok()?.public_keys(Some("jwt-svid"));
+        document["keys"].as_array_mut()?.extend(jwt_keys);
+    }
     Some(document)
 }
 

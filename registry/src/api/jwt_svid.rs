@@ -9,7 +9,7 @@ use mesh::{
 use proto::registry::v1::{self as pb, jwt_svids_server::JwtSvids};
 use serde_json::json;
 use tonic::{Request, Response, Status};
-use tracing::debug;
+use tracing::info;
 
 use super::{
     application_certificate::authorize_application,
@@ -57,7 +57,7 @@ impl JwtSvidApi {
             claims["iss"] = issuer.url.as_str().into();
         }
         let token = keys.sign(&claims).ok_or(RegistryApiError::Unexpected)?;
-        debug!(%id, workload = name, ?audience, "JWT-SVID issued");
+        info!(%id, workload = name, ?audience, "JWT-SVID issued");
         let lifetime_ms = Timestamp(expiry * 1000).since(now).as_millis() as u64;
         Ok(pb::JwtSvidReply { token, lifetime_ms })
     }
