@@ -33,6 +33,9 @@ class Issuer:
     def renew_certificate(self) -> bytes:
         return self._authority.issue(self._directory / "id", "localhost").der
 
+    def remove_certificate(self) -> None:
+        self._pair.certificate.unlink()
+
     def fetch_document(self, name: str, port: int | None = None) -> Any:
         url = f"https://localhost:{port or self._port}/eu/{name}"
         return json.loads(run_program("curl", "-fsS", "--cacert", self._authority.file, url))

@@ -100,6 +100,9 @@ def check_logins(site: Site, verifiers: Verifiers) -> Iterator[Result]:
     audience = ['a","sub":"b', "ü\\"]
     other = obtain(socket, *audience)
     yield "an audience stays text", read_claims(other)["aud"], audience
+    splits = [["x", "yz"], ["xy", "z"], ["x,yz"]]
+    yield "similar audiences (spire#4309)", [read_claims(obtain(socket, *it))["aud"] for it in splits], splits
+    yield "validation needs an audience (spire#616)", validate(socket, token, ""), "INVALID_ARGUMENT"
     yield "Vault refuses another audience", "aud" in site.issuer.log_in(other), True
     altered = f"{token.rpartition('.')[0]}.{other.rpartition('.')[2]}"
     yield "invalid tokens", {validate(socket, it) for it in (other, altered, "", "a.b.c")}, {"INVALID_ARGUMENT"}
@@ -209,6 +212,9 @@ def check_outage(site: Site) -> Iterator[Result]:
     time.sleep(LIFETIME_SECONDS / 2 + 1)
     registry.process.send_signal(signal.SIGSTOP)
     yield "a registry that hangs, and a deadline of 5 s (spire#5994)", fetch(socket, "vault", timeout=5) == token, True
+    with ThreadPoolExecutor(128) as pool:
+        subjects = set(pool.map(lambda _: validate(socket, token), range(2000)))
+    yield "validations do not fill the queue", (subjects, count_events(site, "overflow")), ({WEB_ID}, 0)
     yield "a new audience meanwhile", fetch(socket, "new"), "UNAVAILABLE"
     registry.process.stop()
     yield "a registry that is down", validate(socket, fetch(socket, "vault")), WEB_ID
@@ -218,3 +224,8 @@ def check_outage(site: Site) -> Iterator[Result]:
     registry.process.wait_for_page(registry.admin)
     yield "a restarted registry", site.issuer.log_in(obtain(socket, "vault")), "OK"
     yield "it has the same keys", site.issuer.fetch_document("keys") == keys, True
+    registry.process.stop()
+    site.issuer.remove_certificate()
+    site.restart(registry)
+    registry.process.wait_for_page(registry.admin)
+    yield "it starts without the issuer's certificate", validate(socket, obtain(socket, "vault", "late")), WEB_ID
