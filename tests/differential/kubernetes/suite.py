@@ -18,6 +18,7 @@ from differential.kubernetes.scenarios import (
     identity,
     membership,
     migration,
+    network_policies,
     new_routes,
     operations,
     outages,
@@ -34,6 +35,7 @@ from differential.mesh import SetupError
 # The longest come first.
 CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "redis-sentinel": sentinel.fail_over,
+    "network-policies": network_policies.check_sidecars,
     "probes": membership.fail_probes,
     "single-writer": single_writer.move_primary,
     "types": routing.call_service_types,
@@ -91,6 +93,7 @@ RESTORES: dict[str, Callable[[Namespace], None]] = {
 # Each of these runs only by itself.
 MEASUREMENTS: dict[str, Callable[[Namespace, argparse.Namespace], None]] = {
     "scale": lambda space, args: scale.measure(space, args.pods, args.seconds, args.seed),
+    "kube-router": lambda space, _: network_policies.compare_with_kube_router(space),
     "new-routes": lambda space, args: new_routes.measure(space, args.routes, args.seed),
 }
 CHOICES = f"some of {', '.join(SCENARIOS | API_OUTAGES | RESTORES)}; or one of {', '.join(MEASUREMENTS)}"
