@@ -95,8 +95,9 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
         .iter()
         .map(|it| choose_selector(input, it, &keys))
         .collect();
-    for at in (0..plans.len()).filter(|at| plans[*at] != WorkloadPlan::default()) {
-        write_plan(input, output, at, &plans, &selectors);
+    close_ambiguous(input, &mut plans, &selectors);
+    for (at, plan) in plans.iter().enumerate() {
+        write_plan(input, output, at, plan, &selectors);
     }
 }
 
@@ -108,6 +109,7 @@ fn read_policies<'a>(reader: &PolicyReader<'a>) -> Option<Vec<NetworkPolicy<'a>>
         if root.peek()["metadata"]["labels"][NETWORK_POLICY_LABEL].is_string() {
             continue;
         }
+        root.get("description").ignore();
         let first = input.find(source.group(), source.kind(), source.namespace(), source.name());
         let read: Option<Vec<_>> = if !["networking.k8s.io", "cilium.io"].contains(&source.group()) {
             root.get("apiVersion")
@@ -122,7 +124,9 @@ fn read_policies<'a>(reader: &PolicyReader<'a>) -> Option<Vec<NetworkPolicy<'a>>
         };
         is_complete &= read.is_some();
         match read {
-            Some(_) => root.note("keep this policy beside the output; its selectors match no caller in another region"),
+            Some(_) => {
+                root.note("keep this policy beside the output; its callers become accounts of this mesh, not of peers")
+            }
             None => root.error("no network policy is converted, because port 15006 could lead around this one"),
         }
         policies.extend(read.into_iter().flatten().flatten());
@@ -308,9 +312,36 @@ fn choose_selector(input: &Input<'_>, workload: &Workload<'_>, tested: &BTreeSet
     if is_unique { labels } else { workload.labels.clone() }
 }
 
+/// Opens nothing to or from a workload whose selector also selects one with another plan.
+fn close_ambiguous(input: &Input<'_>, plans: &mut [WorkloadPlan], selectors: &[LabelMap]) {
+    let mut ambiguous = BTreeSet::new();
+    for (at, workload) in input.workloads.iter().enumerate() {
+        let is_selected = |it: &Workload<'_>| {
+            it.namespace == workload.namespace && selects(&selectors[at], &it.labels) && can_have_sidecar(it)
+        };
+        let mut others = input.workloads.iter().zip(plans.iter());
+        if plans[at] != WorkloadPlan::default()
+            && let Some((other, _)) = others.find(|(it, plan)| is_selected(it) && **plan != plans[at])
+        {
+            workload.source.root().get("kind").error(format!(
+                "{} has all its labels but other access, so calls of both can fail; give this workload its own label",
+                other.source.name()
+            ));
+            ambiguous.insert(at);
+        }
+    }
+    for (at, plan) in plans.iter_mut().enumerate() {
+        if ambiguous.contains(&at) {
+            (plan.ingress, plan.servers) = (None, None);
+        } else if let Some(servers) = &mut plan.servers {
+            servers.retain(|server| !ambiguous.contains(server));
+        }
+    }
+}
+
 /// Both objects have the same selector, so the inbound port is open only where the DENY applies.
-fn write_plan(input: &Input<'_>, output: &mut Output, at: usize, plans: &[WorkloadPlan], selectors: &[LabelMap]) {
-    let (workload, plan, selector) = (&input.workloads[at], &plans[at], &selectors[at]);
+fn write_plan(input: &Input<'_>, output: &mut Output, at: usize, plan: &WorkloadPlan, selectors: &[LabelMap]) {
+    let (workload, selector) = (&input.workloads[at], &selectors[at]);
     let (origin, name) = (
         workload.source.root().get("kind"),
         format!("{}-network", workload.source.name()),
@@ -324,19 +355,6 @@ fn write_plan(input: &Input<'_>, output: &mut Output, at: usize, plans: &[Worklo
             "AuthorizationPolicy",
             json!({"selector": match_labels(selector), "action": "DENY", "rules": plan.deny_rules}),
         );
-    }
-    let is_selected =
-        |it: &Workload<'_>| it.namespace == workload.namespace && selects(selector, &it.labels) && can_have_sidecar(it);
-    if let Some((other, _)) = input
-        .workloads
-        .iter()
-        .zip(plans)
-        .find(|(it, other)| is_selected(it) && *other != plan)
-    {
-        let other = other.source.name();
-        return origin.error(format!(
-            "{other} has all its labels but other access, so calls of both can fail; give this workload its own label"
-        ));
     }
     let peer = |namespace: &str, labels: &LabelMap| {
         let namespaces = json!({"matchLabels": {NAMESPACE_NAME: namespace}});

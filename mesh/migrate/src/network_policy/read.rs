@@ -219,10 +219,13 @@ impl<'a> PolicyReader<'a> {
                 (_, Some(key)) => (LabelScope::Namespace, key),
                 ("io.kubernetes.pod.namespace", _) => (LabelScope::Namespace, NAMESPACE_NAME),
                 ("io.cilium.k8s.policy.serviceaccount", _) => (LabelScope::Account, key),
+                ("io.cilium.k8s.policy.cluster", _) if operator == "Exists" => continue,
+                ("io.cilium.k8s.policy.cluster", _) => {
+                    return field.fail("names a cluster; convert a copy that has only the rules for this one's pods");
+                }
                 _ => (scope, key),
             };
-            let is_foreign =
-                key.starts_with("io.cilium.k8s.policy.cluster") || (key.contains(':') && !key.starts_with("reserved:"));
+            let is_foreign = key.contains(':') && !key.starts_with("reserved:");
             if is_foreign || is_generated_label(key) || POD_LABELS.iter().any(|end| key.ends_with(end)) {
                 return field.fail(format!(
                     "uses {key}, which no pod template has; use a label of your own"

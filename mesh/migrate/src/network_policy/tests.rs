@@ -96,6 +96,10 @@ fn the_server_enforces_the_egress_ports_of_its_callers() {
 fn cilium_rules_keep_their_defaults() {
     for (spec, expected) in [
         ("ingress: [{}]", vec![]),
+        (
+            "ingress: [{fromEndpoints: [matchExpressions: [{key: io.cilium.k8s.policy.cluster, operator: Exists}]], PORT}]",
+            vec![8080],
+        ),
         ("ingress: [{PORT}]", vec![8080]),
         ("ingress: [{fromCIDR: [], PORT}]", vec![]),
         ("ingress: [{fromEntities: [world]}]", vec![]),
@@ -182,4 +186,19 @@ fn nothing_is_opened_beside_an_unknown_restriction() {
         converted.assert_finding("no network policy is converted");
         assert!(converted.migration.objects.is_empty());
     }
+}
+
+#[test]
+fn egress_is_not_opened_to_a_selector_that_covers_a_forbidden_server() {
+    let canary = deployment("canary", "pay", "labels: {app: pay, track: canary}");
+    let stable = "{podSelector: {matchExpressions: [{key: track, operator: DoesNotExist}]}}";
+    let egress = format!("egress: [{{to: [{stable}], ports: [{{port: 8080}}]}}]");
+    let converted = convert_shop(&(policy("web", &egress) + &canary));
+    converted.assert_finding("its own label");
+    assert!(
+        !converted
+            .spec("NetworkPolicy", "web-network")
+            .to_string()
+            .contains("15006")
+    );
 }
