@@ -22,6 +22,9 @@ pub(crate) struct MigrateArgs {
     /// The old mesh's objects, with the Namespaces, Services and workloads [default: the cluster of --context]
     #[arg(long = "file", short = 'f', num_args = 1.., value_name = "FILE|DIR|-")]
     pub(crate) files: Vec<PathBuf>,
+    /// Convert only the network policies of Kubernetes and Cilium; apply the output with kubectl
+    #[arg(long)]
+    pub(crate) network_policies: bool,
     /// The namespace of objects that name none
     #[arg(long, short = 'n', default_value = "default")]
     pub(crate) namespace: Namespace,

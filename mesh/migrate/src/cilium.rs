@@ -13,6 +13,10 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     let mut policies = input.of_kind("networking.k8s.io", "NetworkPolicy");
     for source in input.of_mesh(SourceMesh::Cilium) {
         if source.kind().ends_with("NetworkPolicy") {
+            source.root().error(
+                "is not converted. Cilium still enforces it, but sees meshed requests as TLS to port 15006, and other \
+                 clusters as the gateway; convert it with --network-policies, then leave this object out of the input",
+            );
             policies.push(source);
         } else {
             source.root().note_if_present("stays with Cilium");
@@ -49,8 +53,8 @@ fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>
     let is_global = global.is_true();
     if is_global && is_guarded {
         global.error(
-            "stays local, because a network policy may restrict its traffic between clusters; see \
-             docs/guides/network-policies.md to admit other regions",
+            "stays local, because a network policy may restrict its traffic between clusters; write an \
+             AuthorizationPolicy, then leave the network policy out of the input",
         );
     }
     if !is_global || is_guarded {

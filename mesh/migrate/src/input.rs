@@ -223,7 +223,7 @@ impl<'a> Workload<'a> {
             .chain(peek_items(&spec["initContainers"]));
         let ports = containers.flat_map(|container| peek_items(&container["ports"]));
         let ports = ports.chain(peek_items(&spec["ports"]));
-        let named = ports.filter(|port| port["name"] == name && port["protocol"].as_str().is_none_or(|it| it == "TCP"));
+        let named = ports.filter(|port| port["name"] == name && port["protocol"] != "UDP");
         named
             .filter_map(|port| u16::try_from(port.get("containerPort").unwrap_or(&port["port"]).as_u64()?).ok())
             .collect()

@@ -47,12 +47,7 @@ use self::{
 /// Converts all documents together, since they refer to each other.
 #[must_use]
 pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migration {
-    let namespace = options.namespace.as_deref().unwrap_or("default");
-    let values = cloud_formation::resolve_templates(documents.iter().map(|it| &it.document), &options.parameters);
-    let documents = documents.into_iter().zip(values).enumerate();
-    let sources: Vec<_> = documents
-        .map(|(index, (document, value))| Source::new(index, document, value, namespace))
-        .collect();
+    let sources = read_sources(documents, options);
     let (input, mut output) = (Input::new(&sources, options), Output::default());
     reject_unrecognized(&input, &mut output);
     app_mesh::convert(&input, &mut output);
@@ -60,7 +55,6 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     smi::convert(&input, &mut output);
     linkerd::convert(&input, &mut output);
     cilium::convert(&input, &mut output);
-    network_policy::convert(&input, &mut output);
     reject_redefinitions(&input, &mut output);
     istio::report(&input, &mut output);
     kubernetes_ingress::convert(&input, &mut output);
@@ -69,6 +63,32 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
         objects: output.finish(&sources),
         sources: sources.iter().filter_map(Source::finish).collect(),
     }
+}
+
+/// Converts only network policies. Unlike that of [`migrate`], the output has objects that only Kubernetes accepts.
+#[doc(hidden)]
+#[must_use]
+pub fn migrate_network_policies(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migration {
+    let sources = read_sources(documents, options);
+    let (input, mut output) = (Input::new(&sources, options), Output::default());
+    reject_unrecognized(&input, &mut output);
+    network_policy::convert(&input, &mut output);
+    let read = sources
+        .iter()
+        .filter(|it| it.mesh().is_none() || network_policy::is_policy_kind(it.kind()));
+    Migration {
+        objects: output.finish(&sources),
+        sources: read.filter_map(Source::finish).collect(),
+    }
+}
+
+fn read_sources(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Vec<Source> {
+    let namespace = options.namespace.as_deref().unwrap_or("default");
+    let values = cloud_formation::resolve_templates(documents.iter().map(|it| &it.document), &options.parameters);
+    let documents = documents.into_iter().zip(values).enumerate();
+    documents
+        .map(|(index, (document, value))| Source::new(index, document, value, namespace))
+        .collect()
 }
 
 /// A cluster has only one version of an object. Converting two would add up what they allow. Runs after the

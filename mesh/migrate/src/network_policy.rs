@@ -15,14 +15,20 @@ use serde_json::{Value, json};
 
 use self::{
     filter::{PodFilter, PortAccess},
-    model::{INBOUND_PORT, LabelRequirement, NAMESPACE_NAME, NetworkPolicy, PodIdentity, REGISTRY_PORT},
+    model::{
+        INBOUND_PORT, LabelRequirement, NAMESPACE_NAME, NetworkPolicy, PodIdentity, REGISTRY_PORT, list_container_ports,
+    },
     read::PolicyReader,
 };
 use crate::{
     input::{Input, Workload, peek_items},
     names::{AccountRef, LabelMap, MESH_PRINCIPALS, ROOT_NAMESPACE, is_dns_label, is_root_namespace, selects},
-    output::{NETWORK_POLICY_LABEL, Output, match_labels, non_empty, simplify_rule},
+    output::{Output, match_labels, non_empty, simplify_rule},
+    source::Source,
 };
+
+/// Marks the output, so that a later run does not take it for the user's policies.
+const NETWORK_POLICY_LABEL: &str = "isthmus.dev/from-network-policy";
 
 /// A workload, or all pods of a namespace, the region or other regions that are not in the input.
 struct Caller<'a> {
@@ -47,7 +53,21 @@ struct WorkloadPlan {
     servers: Option<BTreeSet<usize>>,
 }
 
+/// Calico's staged policies enforce nothing.
+pub(crate) fn is_policy_kind(kind: &str) -> bool {
+    kind.ends_with("NetworkPolicy") && !kind.starts_with("Staged")
+}
+
+fn is_generated(object: &Value) -> bool {
+    object["metadata"]["labels"][NETWORK_POLICY_LABEL].is_string()
+}
+
 pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
+    for root in input.sources.iter().map(Source::root) {
+        if peek_items(root.peek()).iter().any(|it| it["kind"].is_string()) {
+            output.withhold(&root, "the document is an array; split it with `jq '.[]'`");
+        }
+    }
     let identify = |it: &Workload<'_>| PodIdentity::new(input, it.namespace, it.labels.clone(), Some(it.account));
     let pods: Vec<_> = input.workloads.iter().map(identify).collect();
     let Some(policies) = read_policies(&PolicyReader::new(input, &pods)).and_then(non_empty) else {
@@ -66,7 +86,17 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
             &pods[at],
         ))
     });
-    for (principal, workload, pod) in accounts.chain(wildcards.iter().map(|(name, pod)| (name.clone(), None, pod))) {
+    // Any pod that names no account shares `default`.
+    let unknown = wildcards.iter().flat_map(|(name, pod)| {
+        let default = name
+            .starts_with("cluster.local/ns/")
+            .then(|| name.replace('*', "sa/default"));
+        default
+            .into_iter()
+            .chain([name.clone()])
+            .map(move |name| (name, None, pod))
+    });
+    for (principal, workload, pod) in accounts.chain(unknown) {
         let egress = PodFilter::new(&policies, pod, true);
         callers
             .entry(principal)
@@ -90,12 +120,9 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
         }
     }
     let keys: BTreeSet<_> = list_requirements(&policies).map(|it| it.key).collect();
-    let selectors: Vec<_> = input
-        .workloads
-        .iter()
-        .map(|it| choose_selector(input, it, &keys))
+    let selectors: Vec<_> = (0..plans.len())
+        .map(|at| choose_selector(input, output, &plans, at, &keys))
         .collect();
-    close_ambiguous(input, &mut plans, &selectors);
     for (at, plan) in plans.iter().enumerate() {
         write_plan(input, output, at, plan, &selectors);
     }
@@ -104,16 +131,16 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
 /// Returns `None` if a restriction is unknown, since opening the inbound port could lead around it.
 fn read_policies<'a>(reader: &PolicyReader<'a>) -> Option<Vec<NetworkPolicy<'a>>> {
     let (input, mut policies, mut is_complete) = (reader.input, Vec::new(), true);
-    for source in input.sources.iter().filter(|it| it.kind().ends_with("NetworkPolicy")) {
+    for source in input.sources.iter().filter(|it| is_policy_kind(it.kind())) {
         let root = source.root();
-        if root.peek()["metadata"]["labels"][NETWORK_POLICY_LABEL].is_string() {
+        if is_generated(root.peek()) {
             continue;
         }
         root.get("description").ignore();
         let first = input.find(source.group(), source.kind(), source.namespace(), source.name());
         let read: Option<Vec<_>> = if !["networking.k8s.io", "cilium.io"].contains(&source.group()) {
             root.get("apiVersion")
-                .fail("is not supported; write its rules as AuthorizationPolicies, and leave it out")
+                .fail("is not supported; write its rules as AuthorizationPolicies, and convert files without it")
         } else if first.is_some_and(|first| first.spec().peek() != source.spec().peek()) {
             source
                 .spec()
@@ -141,7 +168,7 @@ fn list_requirements<'a>(policies: &'a [NetworkPolicy<'a>]) -> impl Iterator<Ite
         .chain(policies.iter().flat_map(|it| &it.pods))
 }
 
-/// A pod without labels stands for those that are not in the input.
+/// The principals of the pods that are not in the input.
 fn list_wildcards(input: &Input<'_>, policies: &[NetworkPolicy<'_>]) -> Vec<(String, PodIdentity)> {
     let named = list_requirements(policies).filter(|it| it.key == NAMESPACE_NAME);
     let mut namespaces: BTreeSet<&str> = input.namespaces();
@@ -177,11 +204,9 @@ fn list_declared_ports(input: &Input<'_>, workload: &Workload<'_>) -> BTreeSet<u
         .services
         .iter()
         .filter(|it| it.id.namespace == workload.namespace && selects(&it.selector, &workload.labels));
-    let containers = ["containers", "initContainers"].map(|key| peek_items(&workload.pod.peek()["spec"][key]));
-    let owners = services
-        .map(|it| it.source.spec().peek())
-        .chain(containers.into_iter().flatten());
-    let ports = owners.flat_map(|owner| peek_items(&owner["ports"]));
+    let ports = services
+        .flat_map(|it| peek_items(&it.source.spec().peek()["ports"]))
+        .chain(list_container_ports(workload.pod.peek()));
     let numbers = ports.filter_map(|port| {
         ["containerPort", "targetPort", "port"]
             .into_iter()
@@ -209,34 +234,40 @@ fn plan_ingress(
         let from: Option<Vec<_>> = peers.iter().map(|peer| peer.manifest.as_ref()).collect();
         plan.ingress = Some(json!({"from": from, "ports": [{"port": INBOUND_PORT}]}));
     }
+    let known = callers.values().flatten().filter(|it| it.workload.is_some());
+    let mut absent = peers.clone();
+    absent.retain(|peer| !known.clone().any(|it| peer.matches(it.pod, false)));
     let mut entries: Vec<(&str, BTreeSet<PortAccess>)> = Vec::new();
     for (principal, sharing) in callers {
         // The network plugin still tells apart the pods that may reach the inbound port from those that may not.
-        let mut reaching = BTreeMap::new();
+        let mut reaching = BTreeMap::<PortAccess, &str>::new();
         for caller in sharing {
             let (egress, ingress) = (caller.egress.for_peer(pod), filter.for_peer(caller.pod));
             let is_admitted = !filter.is_isolated || peers.iter().any(|peer| peer.manifest_matches(caller.pod));
-            if caller.pod.is_local && (!is_admitted || ingress.denies(INBOUND_PORT)) {
+            let Some(at) = caller.workload else {
+                // Their labels could give them more egress.
+                let first = if egress.allows(INBOUND_PORT) { &egress } else { &ingress };
+                let access = PortAccess::new([first, &ingress], server, &declared);
+                let may_reach = is_admitted || absent.iter().any(|peer| peer.matches(caller.pod, true));
+                if principal.ends_with('*') || (may_reach && reaching.keys().any(|it| !it.is_within(&access))) {
+                    reaching.entry(access).or_insert("pods outside the input");
+                }
+                continue;
+            };
+            if !is_admitted || ingress.denies(INBOUND_PORT) {
                 continue;
             }
             let access = PortAccess::new([&egress, &ingress], server, &declared);
             if !egress.allows(INBOUND_PORT) {
-                let Some(at) = caller
-                    .workload
-                    .filter(|_| declared.iter().any(|port| access.is_open(*port)))
-                else {
+                if !declared.iter().any(|port| access.is_open(*port)) {
                     continue;
-                };
+                }
                 plan.clients.insert(at);
             }
-            reaching.insert(access, caller.workload);
+            reaching.insert(access, input.workloads[at].source.name());
         }
         if reaching.len() > 1 {
-            let names: Vec<_> = reaching
-                .values()
-                .flatten()
-                .map(|at| input.workloads[*at].source.name())
-                .collect();
+            let names: Vec<_> = reaching.values().copied().collect();
             server.source.root().get("kind").error(format!(
                 "its callers {} have different access but share {principal}, so they get only what all of them may \
                  do; give each its own service account",
@@ -287,7 +318,7 @@ fn registry_labels() -> LabelMap {
 
 /// DNS is left to the user, because opening it would let the application send data out.
 fn check_control_plane(input: &Input<'_>, workload: &Workload<'_>, egress: &PodFilter<'_>) {
-    let to = |namespace: &str, labels| egress.for_peer(&PodIdentity::new(input, namespace, labels, None));
+    let to = |namespace: &str, labels| egress.for_peer(&PodIdentity::new(input, namespace, labels, Some("")));
     let origin = workload.source.root().get("kind");
     if to(ROOT_NAMESPACE, registry_labels()).denies(REGISTRY_PORT) {
         origin.error("an egressDeny rule keeps its sidecar from the registry; exempt port 15012 in isthmus-system");
@@ -302,41 +333,40 @@ fn check_control_plane(input: &Input<'_>, workload: &Workload<'_>, egress: &PodF
 }
 
 /// Prefers the labels that a rollout cannot change, with those that policies test.
-fn choose_selector(input: &Input<'_>, workload: &Workload<'_>, tested: &BTreeSet<&str>) -> LabelMap {
-    let (immutable, mut labels) = (
-        &workload.source.spec().peek()["selector"]["matchLabels"],
-        workload.labels.clone(),
-    );
+fn choose_selector(
+    input: &Input<'_>,
+    output: &mut Output,
+    plans: &[WorkloadPlan],
+    at: usize,
+    tested: &BTreeSet<&str>,
+) -> LabelMap {
+    let workload = &input.workloads[at];
+    let find_conflict = |labels: &LabelMap| {
+        input.workloads.iter().zip(plans).position(|(it, plan)| {
+            it.namespace == workload.namespace
+                && selects(labels, &it.labels)
+                && can_have_sidecar(it)
+                && *plan != plans[at]
+        })
+    };
+    let immutable = &workload.source.spec().peek()["selector"]["matchLabels"];
+    let mut labels = workload.labels.clone();
     labels.retain(|key, _| immutable[key].is_string() || tested.contains(key.as_str()));
-    let is_unique = !labels.is_empty() && input.select_workloads(workload.namespace, &labels).len() == 1;
-    if is_unique { labels } else { workload.labels.clone() }
-}
-
-/// Opens nothing to or from a workload whose selector also selects one with another plan.
-fn close_ambiguous(input: &Input<'_>, plans: &mut [WorkloadPlan], selectors: &[LabelMap]) {
-    let mut ambiguous = BTreeSet::new();
-    for (at, workload) in input.workloads.iter().enumerate() {
-        let is_selected = |it: &Workload<'_>| {
-            it.namespace == workload.namespace && selects(&selectors[at], &it.labels) && can_have_sidecar(it)
-        };
-        let mut others = input.workloads.iter().zip(plans.iter());
-        if plans[at] != WorkloadPlan::default()
-            && let Some((other, _)) = others.find(|(it, plan)| is_selected(it) && **plan != plans[at])
-        {
-            workload.source.root().get("kind").error(format!(
-                "{} has all its labels but other access, so calls of both can fail; give this workload its own label",
-                other.source.name()
-            ));
-            ambiguous.insert(at);
-        }
+    let are_all_meshed = input
+        .select_workloads(workload.namespace, &labels)
+        .into_iter()
+        .all(can_have_sidecar);
+    if !labels.is_empty() && are_all_meshed && find_conflict(&labels).is_none() {
+        return labels;
     }
-    for (at, plan) in plans.iter_mut().enumerate() {
-        if ambiguous.contains(&at) {
-            (plan.ingress, plan.servers) = (None, None);
-        } else if let Some(servers) = &mut plan.servers {
-            servers.retain(|server| !ambiguous.contains(server));
-        }
+    if plans[at] != WorkloadPlan::default()
+        && let Some(other) = find_conflict(&workload.labels)
+    {
+        let other = input.workloads[other].source.name();
+        let reason = format!("{other} has all its pod labels but other access; give this workload its own label");
+        output.withhold(&workload.source.root().get("kind"), reason);
     }
+    workload.labels.clone()
 }
 
 /// Both objects have the same selector, so the inbound port is open only where the DENY applies.
@@ -344,14 +374,25 @@ fn write_plan(input: &Input<'_>, output: &mut Output, at: usize, plan: &Workload
     let (workload, selector) = (&input.workloads[at], &selectors[at]);
     let (origin, name) = (
         workload.source.root().get("kind"),
-        format!("{}-network", workload.source.name()),
+        format!("isthmus-{}-network", workload.source.name()),
     );
-    let mut add = |kind: &'static str, spec: Value| {
+    let mut add = |group: &str, kind: &'static str, spec: Value| {
         let object = output.add(&origin, kind, workload.namespace, &name, spec);
         object["metadata"]["labels"] = json!({NETWORK_POLICY_LABEL: "true"});
+        let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        if input
+            .find(group, kind, workload.namespace, &name)
+            .is_some_and(|it| !is_generated(it.root().peek()))
+        {
+            output.withhold(
+                &origin,
+                format!("its output would replace your {kind} {name}; rename that"),
+            );
+        }
     };
     if !plan.deny_rules.is_empty() {
         add(
+            "security.istio.io",
             "AuthorizationPolicy",
             json!({"selector": match_labels(selector), "action": "DENY", "rules": plan.deny_rules}),
         );
@@ -379,6 +420,6 @@ fn write_plan(input: &Input<'_>, output: &mut Output, at: usize, plan: &Workload
     }
     if !types.is_empty() {
         spec["policyTypes"] = json!(types);
-        add("NetworkPolicy", spec);
+        add("networking.k8s.io", "NetworkPolicy", spec);
     }
 }

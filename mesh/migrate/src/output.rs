@@ -27,9 +27,6 @@ const PROTECTING_KINDS: [&str; 6] = [
     "Sidecar",
 ];
 
-/// Marks what is written for network policies, so that a later run does not take it for the user's.
-pub(crate) const NETWORK_POLICY_LABEL: &str = "isthmus.dev/from-network-policy";
-
 /// Leaves room for a suffix within the 253 characters of a name.
 const NAME_LENGTH_MAX: usize = 240;
 
@@ -200,7 +197,6 @@ impl Output {
     fn reject_mixed_policies(&mut self, sources: &[Source]) {
         let policies = self.objects.iter().filter(|(key, _)| key.1 == "AuthorizationPolicy");
         let mut origins: Vec<_> = policies
-            .filter(|(_, object)| object.value["metadata"]["labels"][NETWORK_POLICY_LABEL].is_null())
             .map(|(_, object)| &sources[object.origin.0])
             .filter(|source| source.mesh().is_some())
             .collect();

@@ -80,12 +80,20 @@ pub(crate) fn convert(yaml: &str, default_policy: Option<DefaultPolicy>) -> Conv
 }
 
 pub(crate) fn convert_with(yaml: &str, options: &MigrateOptions) -> Converted {
+    convert_by(migrate, yaml, options)
+}
+
+pub(crate) fn convert_by(
+    run: fn(Vec<SourceDocument>, &MigrateOptions) -> Migration,
+    yaml: &str,
+    options: &MigrateOptions,
+) -> Converted {
     let documents = read_documents(yaml).unwrap().into_iter();
     let documents = documents.map(|document| SourceDocument {
         file: "in.yaml".to_owned(),
         document,
     });
-    let migration = migrate(documents.collect(), options);
+    let migration = run(documents.collect(), options);
     let view = View::default().with_update(CatalogUpdate {
         region: RegionId::parse(REGION).unwrap(),
         held: Cursor::default(),

@@ -32,11 +32,11 @@ pub fn fuzz_migration(data: &[u8]) {
         file: String::new(),
         document,
     });
-    for object in mesh_migrate::migrate(documents.collect(), &mesh_migrate::MigrateOptions::default()).objects {
-        assert!(
-            object["kind"] == "NetworkPolicy" || rules::parse_object(&object).0.is_some(),
-            "{object}"
-        );
+    let (documents, options) = (documents.collect::<Vec<_>>(), mesh_migrate::MigrateOptions::default());
+    let policies = mesh_migrate::migrate_network_policies(documents.clone(), &options).objects;
+    let policies = policies.into_iter().filter(|it| it["kind"] != "NetworkPolicy");
+    for object in policies.chain(mesh_migrate::migrate(documents, &options).objects) {
+        assert!(rules::parse_object(&object).0.is_some(), "{object}");
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
     let mut input = MigrationInput::default();
     match &context.global.context {
         _ if !args.files.is_empty() => input.add_files(&args.files)?,
-        Some(name) => cluster::read_cluster(name, &mut input).await?,
+        Some(name) => cluster::read_cluster(name, args.network_policies, &mut input).await?,
         None => {
             return Err(CliError::usage(
                 "no input; pass -f FILE|DIR, or --context NAME for a cluster",
@@ -80,11 +80,19 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
         regex_values: args.regex_values,
         parameters: args.parameters.into_iter().collect(),
     };
-    let migration = mesh_migrate::migrate(input.documents, &options);
+    let (migration, if_empty) = match args.network_policies {
+        true => (
+            mesh_migrate::migrate_network_policies(input.documents, &options),
+            "the input has no network policy",
+        ),
+        false => (
+            mesh_migrate::migrate(input.documents, &options),
+            "the input has nothing for Linkerd, Consul, Cilium, App Mesh, SMI or Istio; for NetworkPolicies, pass \
+             --network-policies",
+        ),
+    };
     if migration.sources.is_empty() {
-        return Err(CliError::usage(
-            "the input has no network policy, and nothing for Linkerd, Consul, Cilium, App Mesh, SMI or Istio",
-        ));
+        return Err(CliError::usage(if_empty));
     }
     let yaml = render_and_lint(&migration)?;
     if context.global.output == OutputFormat::Json {

@@ -31,7 +31,8 @@ impl<'a> PodFilter<'a> {
     pub(super) fn for_peer(&self, peer: &PodIdentity) -> PortFilter<'a> {
         let (mut allowed, mut denied) = (Vec::new(), Vec::new());
         for &rule in &self.rules {
-            if rule.peers.iter().any(|it| it.matches(peer)) {
+            let if_unknown = rule.is_deny && rule.can_be_bypassed();
+            if rule.peers.iter().any(|it| it.matches(peer, if_unknown)) {
                 let list = if rule.is_deny { &mut denied } else { &mut allowed };
                 list.extend(&rule.ports);
             }
@@ -121,6 +122,12 @@ impl PortAccess {
 
     pub(super) fn is_open(&self, port: u16) -> bool {
         self.is_open_by_default != self.exceptions.contains(&port)
+    }
+
+    pub(super) fn is_within(&self, other: &Self) -> bool {
+        let mut ports = self.exceptions.union(&other.exceptions).copied().chain([OTHER_PORTS]);
+        ports.all(|port| !self.is_open(port) || other.is_open(port))
+            && other.requests.difference(&self.requests).all(|it| !self.is_open(it.0))
     }
 
     /// The items of `to` in a DENY rule for everything else, before `simplify_rule`.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 use serde_json::Value;
 
 use crate::{
-    input::{Input, Workload, peek_labels},
+    input::{Input, Workload, peek_items, peek_labels},
     names::LabelMap,
     selector::meets_expression,
 };
@@ -25,17 +25,21 @@ pub(super) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 #[derive(Default)]
 pub(super) struct PodIdentity {
     pub(super) is_local: bool,
+    is_namespace_known: bool,
     pub(super) namespace_labels: LabelMap,
     pub(super) labels: LabelMap,
+    /// `None` for pods outside the input, whose labels are unknown too.
     pub(super) account: Option<String>,
 }
 
 impl PodIdentity {
     pub(super) fn new(input: &Input<'_>, namespace: &str, labels: LabelMap, account: Option<&str>) -> Self {
-        let mut namespace_labels = find_namespace_labels(input, namespace).unwrap_or_default();
+        let found = find_namespace_labels(input, namespace);
+        let (is_namespace_known, mut namespace_labels) = (found.is_some(), found.unwrap_or_default());
         namespace_labels.insert(NAMESPACE_NAME.to_owned(), namespace.to_owned());
         Self {
             is_local: true,
+            is_namespace_known,
             namespace_labels,
             labels,
             account: account.map(str::to_owned),
@@ -84,8 +88,13 @@ pub(super) struct PolicyPeer<'a> {
 }
 
 impl PolicyPeer<'_> {
-    pub(super) fn matches(&self, pod: &PodIdentity) -> bool {
-        (pod.is_local || self.manifest.is_none()) && self.requirements.iter().all(|it| it.matches(pod))
+    pub(super) fn matches(&self, pod: &PodIdentity, if_unknown: bool) -> bool {
+        let is_met = |it: &LabelRequirement<'_>| {
+            let is_known = pod.account.is_some()
+                || (it.scope == LabelScope::Namespace && (pod.is_namespace_known || it.key == NAMESPACE_NAME));
+            if is_known { it.matches(pod) } else { if_unknown }
+        };
+        (pod.is_local || self.manifest.is_none()) && self.requirements.iter().all(is_met)
     }
 
     pub(super) fn manifest_matches(&self, pod: &PodIdentity) -> bool {
@@ -119,8 +128,18 @@ impl PortRule<'_> {
     }
 
     pub(super) fn covers(&self, server: &Workload<'_>, port: u16) -> bool {
-        self.has_number(port) || self.names.iter().any(|name| server.named_ports(name).contains(&port))
+        let is_named = |name: &&str| {
+            list_container_ports(server.pod.peek()).any(|it| it["name"] == *name && it["containerPort"] == port)
+        };
+        self.has_number(port) || self.names.iter().any(is_named)
     }
+}
+
+/// Only those for TCP.
+pub(super) fn list_container_ports(pod: &Value) -> impl Iterator<Item = &Value> {
+    let containers = ["containers", "initContainers"].map(|key| peek_items(&pod["spec"][key]));
+    let ports = containers.into_iter().flatten().flat_map(|it| peek_items(&it["ports"]));
+    ports.filter(|port| port["protocol"].as_str().is_none_or(|it| it == "TCP"))
 }
 
 pub(super) struct NetworkRule<'a> {
@@ -129,6 +148,17 @@ pub(super) struct NetworkRule<'a> {
     /// Empty for a rule about other protocols.
     pub(super) ports: Vec<PortRule<'a>>,
     pub(super) lists_dns_port: bool,
+}
+
+impl NetworkRule<'_> {
+    fn has_port(&self, port: u16) -> bool {
+        self.ports.iter().any(|it| it.has_number(port))
+    }
+
+    /// Whether the inbound port leads around it, unless a sidecar enforces it.
+    pub(super) fn can_be_bypassed(&self) -> bool {
+        !self.ports.is_empty() && !self.has_port(OTHER_PORTS) && (self.is_deny || self.has_port(INBOUND_PORT))
+    }
 }
 
 /// One direction of a policy.

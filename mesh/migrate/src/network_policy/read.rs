@@ -21,8 +21,8 @@ const POD_LABELS: [&str; 4] = [
     "job-name",
     "job-completion-index",
 ];
-/// The inbound ports of Linkerd, Isthmus and Istio's ambient mode.
-const TUNNEL_PORTS: [u16; 3] = [4143, INBOUND_PORT, 15008];
+/// The inbound ports of Linkerd and Istio's ambient mode.
+const TUNNEL_PORTS: [u16; 2] = [4143, 15008];
 
 pub(super) struct PolicyReader<'a> {
     pub(super) input: &'a Input<'a>,
@@ -56,7 +56,7 @@ impl<'a> PolicyReader<'a> {
         };
         let mut pods = self.read_selector(&selector, LabelScope::Pod)?;
         pods.extend(require_own_namespace(spec));
-        self.note_if_unmatched(&selector, &pods);
+        let is_unmatched = self.note_if_unmatched(&selector, &pods);
         let (types, mut policies) = (spec.get("policyTypes").texts(), Vec::new());
         if types.iter().any(|name| !["Ingress", "Egress"].contains(name)) {
             return spec.get("policyTypes").fail("may list only Ingress and Egress");
@@ -84,6 +84,9 @@ impl<'a> PolicyReader<'a> {
             }
             for rule in &denies {
                 rules.push(self.read_rule(rule, is_egress, true)?);
+            }
+            if is_unmatched && rules.iter().any(NetworkRule::can_be_bypassed) {
+                return selector.fail("selects no workload, so its ports cannot be kept closed; add one to the input");
             }
             policies.push(NetworkPolicy {
                 pods: pods.clone(),
@@ -132,6 +135,13 @@ impl<'a> PolicyReader<'a> {
         if !rule.is_clean() {
             return rule.fail("is left out for pods with a sidecar, because of the errors in it");
         }
+        let mut blocks = peek_items(&rule.peek()["from"]).iter().map(|it| &it["ipBlock"]);
+        if blocks.any(|it| it["cidr"].as_str().is_some_and(|cidr| cidr.ends_with("/0")) && it["except"].is_null())
+            && !ports.is_empty()
+            && peers.iter().all(|it| !it.requirements.is_empty())
+        {
+            rule.error("has a /0 block, which admits pods only in some plugins; remove `from`, or `except` the pods");
+        }
         Some(NetworkRule {
             is_deny,
             peers,
@@ -140,14 +150,15 @@ impl<'a> PolicyReader<'a> {
         })
     }
 
-    fn note_if_unmatched(&self, field: &Field<'_>, requirements: &[LabelRequirement<'_>]) {
-        if !self
+    fn note_if_unmatched(&self, field: &Field<'_>, requirements: &[LabelRequirement<'_>]) -> bool {
+        let is_unmatched = !self
             .pods
             .iter()
-            .any(|pod| requirements.iter().all(|it| it.matches(pod)))
-        {
+            .any(|pod| requirements.iter().all(|it| it.matches(pod)));
+        if is_unmatched {
             field.note("selects pods that are not in the input; add them before they get a sidecar, or calls can fail");
         }
+        is_unmatched
     }
 
     fn read_peer(&self, peer: &Field<'a>) -> Option<PolicyPeer<'a>> {
@@ -283,6 +294,9 @@ impl<'a> PolicyReader<'a> {
                         item.error("has an endPort below its port; swap them");
                     } else if is_deny && range.contains(&INBOUND_PORT) {
                         item.error("denies port 15006, which carries all calls between sidecars; leave that port out");
+                    } else if range == (INBOUND_PORT..=INBOUND_PORT) {
+                        item.error("would no longer lead to other ports, also for other regions; list the application's ports, \
+                             and see docs/guides/network-policies.md#other-regions");
                     } else if range.len() > RANGE_PORTS_MAX {
                         item.note("is too wide to list, so sidecars may call only declared ports");
                     } else if TUNNEL_PORTS.contains(range.start()) {

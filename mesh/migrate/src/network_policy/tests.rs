@@ -1,6 +1,9 @@
 use serde_json::json;
 
-use crate::testing::{CALL, Call, Converted, convert, deployment, object, pay_deployment, pay_service, yaml};
+use crate::{
+    MigrateOptions, migrate_network_policies,
+    testing::{CALL, Call, Converted, convert, convert_by, deployment, object, pay_deployment, pay_service, yaml},
+};
 
 const WEB: &str = "{podSelector: {matchLabels: {app: web}}}";
 const JOB: &str = "{podSelector: {matchLabels: {app: job}}}";
@@ -21,7 +24,12 @@ fn allow_web(ports: &str) -> String {
 
 fn convert_shop(more: &str) -> Converted {
     let web = deployment("web", "web", "labels: {app: web}").replace("8080", "666");
-    convert(&format!("{}{}{web}{more}", pay_deployment(), pay_service("")), None)
+    let options = MigrateOptions {
+        namespace: Some("shop".to_owned()),
+        ..MigrateOptions::default()
+    };
+    let text = format!("{}{}{web}{more}", pay_deployment(), pay_service(""));
+    convert_by(migrate_network_policies, &text, &options)
 }
 
 /// The ports that the sidecar of `pay` admits a caller to.
@@ -47,7 +55,10 @@ fn the_inbound_port_leads_only_to_allowed_ports() {
     }
     assert_eq!(open_ports(&converted, "").len(), 4, "the network plugin decides");
     let rule = yaml(&format!("{{from: [{WEB}], ports: [{{port: 15006}}]}}"));
-    assert_eq!(converted.spec("NetworkPolicy", "pay-network")["ingress"], json!([rule]));
+    assert_eq!(
+        converted.spec("NetworkPolicy", "isthmus-pay-network")["ingress"],
+        json!([rule])
+    );
 }
 
 /// The names are from aws/amazon-network-policy-controller-k8s#52 and antrea-io/antrea#241.
@@ -86,7 +97,7 @@ fn the_server_enforces_the_egress_ports_of_its_callers() {
     converted.assert_no_errors();
     assert_eq!(open_ports(&converted, "shop/web"), [9090]);
     assert_eq!(open_ports(&converted, "ops/web").len(), 4);
-    let egress = &converted.spec("NetworkPolicy", "web-network")["egress"];
+    let egress = &converted.spec("NetworkPolicy", "isthmus-web-network")["egress"];
     assert_eq!(egress[0]["ports"][0]["port"], 15012);
     assert_eq!(egress[1]["to"][0]["podSelector"]["matchLabels"]["app"], "pay");
 }
@@ -166,6 +177,11 @@ fn what_can_cut_off_a_caller_is_reported() {
         ),
         (policy("pay", "policyTypes: [Egress]"), "needs DNS"),
         (cilium("egressDeny: [{toEntities: [cluster]}]"), "from the registry"),
+        (allow_web("{port: 15006}"), "also for other regions"),
+        (
+            policy("pay", "ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0}}]}]"),
+            "a /0 block",
+        ),
         (allow_web("{port: 4143}"), "no longer leads"),
         (allow_web("{port: http}") + &canary, "its own label"),
     ] {
@@ -178,6 +194,7 @@ fn nothing_is_opened_beside_an_unknown_restriction() {
     for more in [
         cilium("ingress: [{fromRequires: [{matchLabels: {a: b}}]}]"),
         cilium("ingressDeny: [{unknown: 1}]"),
+        policy("absent", "ingress: [{ports: [{port: 1024, endPort: 65535}]}]"),
         cilium("ingresDeny: [{fromEntities: [all]}]"),
         object("projectcalico.org", "GlobalNetworkPolicy", "all", ""),
         allow_web("{port: 9090}"),
@@ -189,16 +206,84 @@ fn nothing_is_opened_beside_an_unknown_restriction() {
 }
 
 #[test]
-fn egress_is_not_opened_to_a_selector_that_covers_a_forbidden_server() {
-    let canary = deployment("canary", "pay", "labels: {app: pay, track: canary}");
-    let stable = "{podSelector: {matchExpressions: [{key: track, operator: DoesNotExist}]}}";
-    let egress = format!("egress: [{{to: [{stable}], ports: [{{port: 8080}}]}}]");
-    let converted = convert_shop(&(policy("web", &egress) + &canary));
-    converted.assert_finding("its own label");
-    assert!(
-        !converted
-            .spec("NetworkPolicy", "web-network")
-            .to_string()
-            .contains("15006")
+fn nothing_is_printed_that_would_affect_other_objects() {
+    let deny_all = |name: &str| object("networking.k8s.io", "NetworkPolicy", name, "podSelector: {}");
+    for (more, finding) in [
+        (deny_all("all") + &deployment("job", "job", ""), "its own label"),
+        (deny_all("isthmus-pay-network"), "would replace"),
+        (
+            object("security.istio.io", "AuthorizationPolicy", "isthmus-pay-network", ""),
+            "would replace",
+        ),
+        ("---\n[{kind: NetworkPolicy}]".to_owned(), "is an array"),
+    ] {
+        let converted = convert_shop(&(allow_web("{port: 8080}") + &more));
+        converted.assert_finding(finding);
+        assert!(converted.migration.objects.is_empty());
+    }
+}
+
+#[test]
+fn meshes_and_network_policies_are_converted_apart() {
+    let mesh = object(
+        "split.smi-spec.io",
+        "TrafficSplit",
+        "pay",
+        "service: pay, backends: [{service: pay, weight: 1}]",
     );
+    let policies = allow_web("{port: 8080}") + &object("projectcalico.org", "StagedNetworkPolicy", "all", "");
+    let converted = convert_shop(&format!("{mesh}{policies}"));
+    converted.assert_no_errors();
+    assert_eq!(converted.migration.objects.len(), 2);
+    let run = |more: &str| {
+        let converted = convert(&format!("{}{}{mesh}{more}", pay_deployment(), pay_service("")), None);
+        (converted.findings(), converted.migration.objects)
+    };
+    assert_eq!(run(&policies), run(""));
+    assert_eq!(run(&policies.replace("Staged", "Global")), run(""));
+}
+
+#[test]
+fn the_default_account_gets_no_more_than_other_admitted_pods() {
+    let job = deployment("job", "default", "labels: {app: job}");
+    let run = |peer: &str| {
+        let rules = format!("ingress: [{{from: [{JOB}]}}, {{from: [{peer}], ports: [{{port: 9090}}]}}]");
+        convert_shop(&(policy("pay", &rules) + &job))
+    };
+    for peer in ["{podSelector: {}}", "{podSelector: {matchLabels: {app: absent}}}"] {
+        run(peer).assert_finding("pods outside the input");
+        assert!(!open_ports(&run(peer), "shop/default").contains(&8080), "{peer}");
+    }
+    run(WEB).assert_no_errors();
+    convert_shop(&(policy("job", "egress: [{ports: [{port: 53}, {port: 9090}]}]") + &job)).assert_no_errors();
+}
+
+#[test]
+fn exclusions_hold_for_callers_outside_the_input() {
+    let except = |key: &str| {
+        format!(
+            "ingress: [{{fromEndpoints: [{{matchExpressions: [{{key: {key}, operator: NotIn, values: [guest]}}]}}]}}]"
+        )
+    };
+    let deny = "ingress: [{fromEntities: [all]}], \
+                ingressDeny: [{fromEndpoints: [{matchLabels: {app: guest}}], toPorts: [{ports: [{port: '8080'}]}]}]";
+    for (spec, caller) in [
+        (except("io.cilium.k8s.policy.serviceaccount"), "shop/guest"),
+        (except("tier"), "shop/guest"),
+        (except("io.cilium.k8s.namespace.labels.team"), "new/guest"),
+        (deny.to_owned(), "shop/guest"),
+    ] {
+        let converted = convert_shop(&(cilium(&spec) + &object("", "Namespace", "shop", "")));
+        converted.assert_no_errors();
+        assert!(open_ports(&converted, "shop/web").contains(&8080), "{spec}");
+        assert!(!open_ports(&converted, caller).contains(&8080), "{spec}");
+    }
+}
+
+#[test]
+fn pods_with_equal_access_are_selected_by_the_tested_labels() {
+    let pod = |role: &str| object("", "Pod", &format!("{role}, labels: {{app: db, role: {role}}}"), "");
+    let converted = convert_shop(&(policy("db", "ingress: []") + &pod("primary") + &pod("replica")));
+    let spec = converted.spec("AuthorizationPolicy", "isthmus-primary-network");
+    assert_eq!(spec["selector"]["matchLabels"], json!({"app": "db"}));
 }

@@ -187,7 +187,7 @@ def compare_with_kube_router(space: Namespace) -> None:
         shop.start_pods(sidecar=True)
         shop.expect("after", OPEN_CELLS)
         shop.expect("after, by pod address", OPEN_CELLS, by_address=True)
-        space.cluster.api.apply(space.cluster.cli("migrate"))
+        space.cluster.api.apply(space.cluster.cli("migrate", "--network-policies"))
         shop.expect("converted again from the cluster", OPEN_CELLS)
         space.cluster.scale_registry(0)
         shop.expect("without the registry", OPEN_CELLS)

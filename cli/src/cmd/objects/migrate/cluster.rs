@@ -15,14 +15,16 @@ const CORE_RESOURCES: &str = "namespaces services deployments statefulsets daemo
 /// What these kinds own is described by their templates.
 const OWNER_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job", "ReplicaSet"];
 
-pub(super) async fn read_cluster(context: &str, input: &mut MigrationInput) -> CliResult {
+pub(super) async fn read_cluster(context: &str, needs_network_policies: bool, input: &mut MigrationInput) -> CliResult {
     let definitions = run_kubectl(context, &["get", "customresourcedefinitions", "--no-headers"]).await?;
     let custom = definitions
         .lines()
         .filter_map(|line| line.split(' ').next())
-        .filter(|name| is_mesh_resource(name));
+        .filter(|name| is_mesh_resource(name) || (needs_network_policies && name.contains("networkpolicies.")));
     let mut resources: Vec<&str> = CORE_RESOURCES.split(' ').chain(custom).chain(["configmaps"]).collect();
-    resources.push("networkpolicies.networking.k8s.io");
+    if needs_network_policies || definitions.contains(".cilium.io") {
+        resources.push("networkpolicies.networking.k8s.io");
+    }
     // The ConfigMap of a rate limit service has no well-known label.
     let needs_rate_limits = resources.contains(&"upstreamtrafficsettings.policy.openservicemesh.io");
     for resource in resources {
@@ -56,6 +58,6 @@ fn is_mesh_resource(name: &str) -> bool {
     match SourceMesh::detect(&json!({"apiVersion": name})) {
         Some(SourceMesh::Cilium) => name.contains("networkpolicies."),
         Some(_) => true,
-        None => name.ends_with(".gateway.networking.k8s.io") || name.contains("networkpolicies."),
+        None => name.ends_with(".gateway.networking.k8s.io"),
     }
 }
