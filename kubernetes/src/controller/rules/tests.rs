@@ -327,6 +327,7 @@ fn build_exclusive_access_specs(kind: &str) -> Vec<Value> {
         "ExternalAuthorization" => vec![
             json!({"address": "opa:9191", "grpc": {"allowedHeaders": ["cookie"]}, "forwardBody": {"maxSize": 1024}}),
             json!({"address": "login:80", "protocol": "HTTP", "http": http}),
+            json!({"address": "opa:8181", "protocol": "OPA", "opa": {"path": "shop/allow"}}),
         ],
         _ => Vec::new(),
     }
