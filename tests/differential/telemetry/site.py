@@ -31,7 +31,9 @@ def read_counter(daemon: Daemon, name: str) -> int:
 class Site(Mesh):
     def apply_guide(self, region: str, collector: Collector) -> None:
         text = GUIDE.split("```yaml")[1].split("```")[0]
-        self.cli(region, "apply", "-f", "-", stdin=text.replace("http://otel.example:4317", collector.url))
+        done = self.try_cli(region, "apply", "-f", "-", input=text.replace("http://otel.example:4317", collector.url))
+        assert done.returncode == 0, done.stderr
+        assert "no effect" not in done.stdout + done.stderr, done
 
     def export_guide_variables(self, collector: Collector) -> None:
         text = GUIDE.replace("https://otel.example:4318", collector.url)

@@ -30,7 +30,7 @@ use super::{
 use crate::model::{ConfigObject, Labels, Namespace, ObjectId};
 
 /// The known annotations under `isthmus.dev/`.
-const ANNOTATIONS: [&str; 11] = [
+const ANNOTATIONS: [&str; 12] = [
     "client-cert-from",
     "collector",
     "expires-at",
@@ -38,6 +38,7 @@ const ANNOTATIONS: [&str; 11] = [
     "guardrail",
     "guardrail-exceptions",
     "hedge",
+    "log-collector",
     "min-tls-version",
     "personal-data",
     "tls-ca-certificates",
