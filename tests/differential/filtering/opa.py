@@ -98,6 +98,20 @@ def check_guide(mesh: Mesh) -> None:
     expect("the reason is the timeout", "timed out" in ORDERS.send(web[PAY]).text, True)
 
 
+def check_mistakes(mesh: Mesh) -> None:
+    def apply(old: str, new: str) -> tuple[bool, list[str]]:
+        objects = read_blocks(PAGE, "yaml")[0].replace(old, new)
+        done = mesh.try_cli("eu", "apply", "--dry-run", "-f", "-", input=objects)
+        return done.returncode == 0, re.findall(r"spec\.(?:address|provider\.name)", done.stdout + done.stderr)
+
+    mesh.start_region("eu")
+    start_backend(mesh)
+    eventually("a typo", lambda: apply("provider: {name: ", "provider: {name: x"), (True, ["spec.provider.name"]))
+    expect("the guide", apply("", ""), (True, []))
+    is_accepted, fields = apply("127.0.0.1:8181", "http://127.0.0.1:8181")
+    expect("a URL", (is_accepted, "spec.address" in fields), (False, True))
+
+
 def check_input(port: int) -> None:
     def echo(request: Request) -> Json:
         response = request.send(port)

@@ -14,6 +14,7 @@ def build_groups(previous: Path | None) -> Groups[Mesh]:
             "waf": waf.check_guide,
             "header-patterns": waf.check_header_patterns,
             "opa": opa.check_guide,
+            "opa-mistakes": opa.check_mistakes,
             "opa-decisions": opa.check_decisions,
         },
         "more": {"waf-faults": waf.check_faults, "opa-upgrade": lambda mesh: opa.check_older_proxy(mesh, previous)},

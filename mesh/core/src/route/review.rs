@@ -25,7 +25,8 @@ use crate::{
     model::{Labels, Namespace, ObjectId, RegionId, ServiceName},
     rules::{
         FieldFinding, ParsedObject, RouteBackend, RouteMergeMode, RouteSet, RuleHost, ServiceEntrySpec, Spec,
-        TrafficKind, access::RateLimitDomain,
+        TrafficKind,
+        access::{PolicyAction, RateLimitDomain, is_root_namespace},
     },
     view::View,
 };
@@ -44,6 +45,8 @@ pub struct ObjectReviewer<'a> {
     has_services: bool,
     /// Hosts of ServiceEntries.
     external_hosts: HashSet<&'a str>,
+    /// The namespaces that have an ExternalAuthorization, by its name.
+    providers: HashMap<&'a str, Vec<&'a Namespace>>,
     /// The oldest Telemetry for each namespace and selector.
     telemetry: HashMap<(&'a Namespace, &'a Labels), &'a ParsedObject>,
     /// Per service, the route object that keeps its rollout from getting traffic.
@@ -110,9 +113,14 @@ impl<'a> ObjectReviewer<'a> {
     #[must_use]
     pub fn new(view: &'a View) -> Self {
         let (mut external_hosts, mut telemetry) = (HashSet::new(), HashMap::new());
+        let mut providers: HashMap<_, Vec<_>> = HashMap::new();
         for parsed in view.objects() {
             let parsed: &ParsedObject = parsed;
             match &parsed.rule {
+                Spec::Provider(_) => {
+                    let id = &parsed.object.id;
+                    providers.entry(id.name()).or_default().push(id.namespace());
+                }
                 Spec::Outside(entry) => external_hosts.extend(entry.hosts.iter().map(|host| &**host)),
                 Spec::Telemetry(own) => {
                     let oldest = telemetry.entry((parsed.object.id.namespace(), &own.selector));
@@ -128,6 +136,7 @@ impl<'a> ObjectReviewer<'a> {
             view,
             has_services: view.services().any(|(_, entry)| entry.service.is_some()),
             external_hosts,
+            providers,
             telemetry,
             rollout_bypasses: HashMap::new(),
             conflicts: RouteConflictFinder::new(view),
@@ -140,6 +149,18 @@ impl<'a> ObjectReviewer<'a> {
         findings.extend(check_has_http_port(self.view, parsed));
         findings.extend(guardrails::review_guardrails(self.view, parsed));
         findings
+    }
+
+    fn check_provider(&self, policy: &ObjectId, action: &PolicyAction) -> Option<FieldFinding> {
+        let PolicyAction::Ask(name) = action else {
+            return None;
+        };
+        let own = policy.namespace();
+        let mut namespaces = self.providers.get(&**name).into_iter().flatten();
+        let is_defined = namespaces.any(|&it| it == own || is_root_namespace(it) || is_root_namespace(own));
+        let text =
+            format!("there is no ExternalAuthorization {own}/{name}; matching requests are denied until there is");
+        (!is_defined).then(|| FieldFinding::warning("spec.provider.name", text))
     }
 
     fn check_cross_references(&mut self, parsed: &ParsedObject) -> Vec<FieldFinding> {
@@ -164,6 +185,7 @@ impl<'a> ObjectReviewer<'a> {
                 };
                 unknown.map(warning).collect()
             }
+            Spec::Policy(policy) if self.has_services => Vec::from_iter(self.check_provider(id, &policy.action)),
             Spec::Domains(domains) => check_repeated_domains(view, parsed, domains),
             Spec::Egress(policy) => {
                 let missing = policy.gateway.as_ref().filter(|it| self.is_unregistered(it));

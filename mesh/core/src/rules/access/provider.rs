@@ -141,6 +141,8 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
     };
     if address.text().and_then(port).is_none_or(|port| port == 0) {
         address.reject("is not host:port of a gRPC or HTTP service; write for example \"127.0.0.1:9191\"");
+    } else if address.text().is_some_and(|text| text.contains(['/', '@', ' '])) {
+        address.reject_unless_stored("has more than host:port; leave out the scheme, path and user");
     }
     let wait = timeout.duration().unwrap_or(DEFAULT_TIMEOUT);
     if wait.is_zero() || wait > TIMEOUT_MAX {
