@@ -22,6 +22,7 @@ use proto::{
 };
 use tokio::net::TcpListener;
 use tonic::service::Routes;
+use tracing::warn;
 
 use crate::{
     api::{
@@ -139,6 +140,8 @@ impl BoundListeners {
         }
         if let Some(listener) = self.bundle {
             serve_bundle_endpoint(context, listener);
+        } else if context.jwt_issuer.is_some() {
+            warn!("jwt.issuer is set, but this node publishes no keys; set listen.bundle");
         }
         Ok(addresses)
     }
