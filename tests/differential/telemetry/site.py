@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from differential.checks import call, eventually
-from differential.mesh import Daemon, Mesh, Proxy, Service, fetch_page
+from differential.mesh import Daemon, Mesh, Proxy, Service, SetupError, fetch_page
 from differential.servers import BackgroundServer, HttpHandler
 from differential.telemetry.collector import Collector
 
@@ -32,7 +32,8 @@ class Site(Mesh):
     def apply_guide(self, region: str, collector: Collector) -> None:
         text = GUIDE.split("```yaml")[1].split("```")[0]
         done = self.try_cli(region, "apply", "-f", "-", input=text.replace("http://otel.example:4317", collector.url))
-        assert done.returncode == 0, done.stderr
+        if done.returncode:
+            raise SetupError(done.stdout + done.stderr)
         assert "no effect" not in done.stdout + done.stderr, done
 
     def export_guide_variables(self, collector: Collector) -> None:
