@@ -276,7 +276,13 @@ mod tests {
         const MARK: &str = "zz9";
         let objects = |key: &str, text: &str| {
             let mut values = ChartValues::highly_available();
-            for assignment in ["region=eu", "sharedProxy.enabled=true", &format!("{key}={text}")] {
+            for assignment in [
+                "region=eu",
+                "sharedProxy.enabled=true",
+                "registry.bundleEndpoint=true",
+                "registry.jwtIssuer=https://id.test",
+                &format!("{key}={text}"),
+            ] {
                 values.set(assignment).ok()?;
             }
             let documents = mesh::yaml::read_documents(&super::super::render_manifests(&values).unwrap()).unwrap();
