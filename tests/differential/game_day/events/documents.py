@@ -49,7 +49,7 @@ REASONS = {
     "needs Kubernetes": "cni ingress-kubernetes kind-lab kubernetes kubernetes-backups kubernetes-roles pod-addresses",
     "needs software that another suite has": "clustered-stores consul eureka oidc rate-limit-service spiffe",
     "has a suite of its own": "gitops multiple-active public-dns single-writer switch-regions",
-    "a check of another suite runs its commands": "hide-tenants nomad",
+    "another suite runs its commands": "hide-tenants jwt-svids logs-and-traces network-policies nomad opa waf",
     "changes no running deployment": "README dashboard grafana install migrate run-an-application sizing",
     "needs more load or a slower disk than this has": "connections-refused disk-slow memory-near-limit queue-full",
 }
