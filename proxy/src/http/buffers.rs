@@ -80,7 +80,7 @@ impl WriteBuffer {
     /// Writes all pending bytes to `io`.
     pub(crate) fn poll_drain(
         &mut self,
-        io: &mut (impl AsyncWrite + Unpin),
+        io: &mut (impl AsyncWrite + Unpin + ?Sized),
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while self.sent < self.bytes.len() {

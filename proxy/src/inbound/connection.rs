@@ -111,7 +111,7 @@ pub(super) async fn wait_until_retired(shared: &InboundState, replaced: impl Fut
 
 pub(super) async fn serve_http2(
     caller: &Arc<InboundHandler>,
-    io: impl AsyncRead + AsyncWrite + Unpin,
+    io: impl AsyncRead + AsyncWrite + Unpin + Send,
     windows: FlowControlWindows,
     retire: impl Future<Output = ()>,
 ) -> Result<(), InboundConnectionError> {
@@ -126,7 +126,7 @@ pub(super) async fn serve_http2(
 }
 
 /// Detects HTTP/1 or HTTP/2 from the first bytes and serves it. If the result is `Aborted`, the caller must reset the
-/// connection.
+/// connection. The whole request path is compiled for each type of stream, so TLS streams come as `dyn ByteStream`.
 pub(super) async fn detect_and_serve_http(
     caller: &Arc<InboundHandler>,
     read: impl AsyncRead + Unpin + Send,

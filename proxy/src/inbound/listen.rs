@@ -14,6 +14,7 @@ use mesh::{
     net::{
         close::reset_after_delivery,
         listen::{BoundedAcceptor, ConnectionSlot, original_destination},
+        service_dialer::ByteStream,
     },
     route::balance::Fallback,
     runtime::clock,
@@ -475,7 +476,7 @@ async fn serve_mesh_http(
     if negotiated == ALPN_H2.first().copied() {
         return serve_http2(&caller, stream, windows, retire).await;
     }
-    let (read, write) = tokio::io::split(&mut stream);
+    let (read, write) = tokio::io::split(&mut stream as &mut dyn ByteStream);
     if detect_and_serve_http(&caller, read, Http1Writer::new(write), windows, retire).await? == ResponseOutcome::Aborted
     {
         reset_after_delivery(&stream.get_ref().0.socket).await;

@@ -2,7 +2,12 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::{model::ServiceName, net::close::reset_after_delivery, rules::SidecarListener, telemetry::ConnectionLog};
+use mesh::{
+    model::ServiceName,
+    net::{close::reset_after_delivery, service_dialer::ByteStream},
+    rules::SidecarListener,
+    telemetry::ConnectionLog,
+};
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::{debug, info};
@@ -121,7 +126,7 @@ async fn serve_tls(
         .telemetry
         .plaintext_client_metrics(service.as_ref(), endpoint.protocol);
     let replaced = wait_until_outdated(shared, || find_listener(shared, to).as_ref() == Some(&listener));
-    let (read, write) = tokio::io::split(&mut stream);
+    let (read, write) = tokio::io::split(&mut stream as &mut dyn ByteStream);
     let is_aborted = if endpoint.protocol.is_http() {
         log.discard();
         let caller = Arc::new(InboundHandler::new(local, service.as_ref(), &endpoint, origin, edge));

@@ -223,7 +223,7 @@ impl HttpClient {
 
     async fn serve_http2(
         self: &Arc<Self>,
-        io: impl AsyncRead + AsyncWrite + Unpin,
+        io: impl AsyncRead + AsyncWrite + Unpin + Send,
         deadline: ConnectionDeadline<'_>,
         pool: &Arc<TaskPool<Http2RequestJob>>,
     ) {

@@ -41,7 +41,7 @@ pub(crate) async fn serve_http2_connection<T>(
     mut on_request: impl FnMut(Request<Http2RecvBody>, Http2Responder),
 ) -> Result<(), h2::Error>
 where
-    T: AsyncRead + AsyncWrite + Unpin,
+    T: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let wire = BatchedIo::new(io);
     let (account, heads) = (memory.send_budget(), memory.header_budget());

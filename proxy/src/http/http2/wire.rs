@@ -9,6 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use mesh::net::service_dialer::ByteStream;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
@@ -126,10 +127,12 @@ impl AsyncWrite for ReadAheadSocket {
 
 /// A write-batching stream, shared between `h2`, which reads and writes, and the connection task, which flushes. The lock
 /// is never contended: only the connection task takes it.
-pub(crate) struct BatchedIo<T>(Arc<Mutex<BatchedIoState<T>>>);
+///
+/// The stream's type is erased, so that `h2` is compiled once and not for each transport. That costs one indirect call for a batch.
+#[derive(Clone)]
+pub(crate) struct BatchedIo<'a>(Arc<Mutex<BatchedIoState<dyn ByteStream + 'a>>>);
 
-struct BatchedIoState<T> {
-    io: T,
+struct BatchedIoState<T: ?Sized> {
     out: WriteBuffer,
     /// Whether anything was written since the last complete flush.
     unsent: bool,
@@ -137,16 +140,11 @@ struct BatchedIoState<T> {
     activity: u64,
     /// Reads since the last `flush_batch`.
     reads: u32,
+    io: T,
 }
 
-impl<T> Clone for BatchedIo<T> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl<T: AsyncRead + AsyncWrite + Unpin> BatchedIo<T> {
-    pub(crate) fn new(io: T) -> Self {
+impl<'a> BatchedIo<'a> {
+    pub(crate) fn new(io: impl ByteStream + 'a) -> Self {
         Self(Arc::new(Mutex::new(BatchedIoState {
             io,
             out: WriteBuffer::default(),
@@ -172,7 +170,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> BatchedIo<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> BatchedIoState<T> {
+impl BatchedIoState<dyn ByteStream + '_> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.out.poll_drain(&mut self.io, cx))?;
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
@@ -181,7 +179,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> BatchedIoState<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedIo<T> {
+impl AsyncRead for BatchedIo<'_> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut wire = self.0.lock();
         if wire.reads >= READS_MAX {
@@ -195,7 +193,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for BatchedIo<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BatchedIo<T> {
+impl AsyncWrite for BatchedIo<'_> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut wire = self.0.lock();
         if wire.out.len() >= BATCH_BYTES_MAX {
