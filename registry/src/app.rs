@@ -28,9 +28,9 @@ use self::{
 use crate::{
     api::{self, peer_messages},
     config::{Config, ExtendedConfig},
-    discovery::registration::DuplicateIdDetector,
     federation::{self, FederationHandle},
-    measurements::observe::{events::EventRecorder, traffic::TrafficStore},
+    measurements::{events::EventRecorder, traffic::TrafficStore},
+    metrics::RegistryMetrics,
     node::{
         context::NodeContext,
         environment::NodeEnvironment,
@@ -39,9 +39,9 @@ use crate::{
             ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
             salvage_lone_node,
         },
-        metrics::RegistryMetrics,
     },
     operations::public_dns::serve_public_zone,
+    registration::DuplicateIdDetector,
     store::{
         raft::{GrpcTransport, RaftReplica, ReplicaCheck, ReplicaEnv, storage::ReplicaStorage},
         watch::WatchHub,

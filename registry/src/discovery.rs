@@ -2,4 +2,3 @@
 
 pub(crate) mod direct;
 pub mod ingest;
-pub(crate) mod registration;

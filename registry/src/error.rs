@@ -16,12 +16,12 @@ use tracing::warn;
 
 use self::RetryHint::{Later, Never, ReadFirst};
 use crate::{
-    discovery::registration::RegistrationError,
     federation::PeerJoinError,
     identity::{
         authority::{AuthorityError, attest::AttestationError, oidc::OidcError, pods::PodAuthError},
         authz::MethodAuthzError,
     },
+    registration::RegistrationError,
     store::{
         catalog::CommandRejection,
         raft::{membership::MembershipError, propose::ProposeError},

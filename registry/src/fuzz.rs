@@ -11,9 +11,9 @@ use prost::Message as _;
 use proto::{federation::v1 as federation, raft::v1 as raft, registry::v1 as pb};
 
 use crate::{
-    discovery::registration::{RegistrationValidator, WorkloadLimits},
     federation::export::RegionDescriptor,
     identity::authority::{IssuingCa, external},
+    registration::{RegistrationValidator, WorkloadLimits},
 };
 
 /// The region of the registry that the fuzzer simulates.

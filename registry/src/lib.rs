@@ -16,23 +16,24 @@ pub mod fuzz;
 mod golden;
 mod identity;
 mod measurements;
+mod metrics;
 mod node;
 mod operations;
+mod registration;
 mod store;
 
+pub use self::metrics::RegistryMetrics;
 pub use app::{Running, run, run_extended, start, start_extended, start_on};
 pub use config::{Config, ExtendedConfig};
 pub use discovery::ingest;
 pub use identity::{authority, authz, pod_directory};
-pub use measurements::quota;
 pub use node::context::Addresses;
 pub use node::environment::NodeEnvironment;
 pub use node::lifecycle::{
     InitReport, NodeJoinCredential, RegistryNodeError, forget_node, init_region, init_region_with_signer, is_new_node,
     restore_node, restore_standby_node,
 };
-pub use node::metrics::RegistryMetrics;
-pub use store::{catalog, raft, watch};
+pub use store::{catalog, raft, transient::quota, watch};
 
 #[doc(hidden)]
 pub use crate::compat::root::*;

@@ -1,8 +1,12 @@
-//! What proxies report about their traffic, and what follows from it. None of it goes through the Raft log.
+//! What a node records outside the catalog: events, request counts and SLO counters. None of it is replicated. The
+//! tasks that update it are in `operations::monitor`.
 
-pub(crate) mod diversions;
-pub(crate) mod ejections;
-pub(crate) mod health;
-pub(crate) mod observe;
-pub(crate) mod outcomes;
-pub mod quota;
+pub(crate) mod counts;
+pub(crate) mod drill_traffic;
+pub(crate) mod events;
+pub(crate) mod health_cache;
+pub(crate) mod load;
+pub(crate) mod lockouts;
+pub(crate) mod objectives;
+mod record_file;
+pub(crate) mod traffic;

@@ -6,4 +6,3 @@ pub(crate) mod environment;
 pub(crate) mod gateway_probe;
 pub(crate) mod history;
 pub(crate) mod lifecycle;
-pub(crate) mod metrics;

@@ -5,4 +5,5 @@ pub(crate) mod codec;
 pub(crate) mod legacy;
 pub mod raft;
 pub(crate) mod tags;
+pub(crate) mod transient;
 pub mod watch;

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     api::fields::{invalid_field, parse_optional},
-    discovery::{direct::FrontedAddress, registration::RegistrationError},
+    discovery::direct::FrontedAddress,
     error::RegistryApiError,
     identity::authority::{
         CertificateSubject, IssuingCa, OPERATOR_LIFETIME,
@@ -28,6 +28,7 @@ use crate::{
         pods::{PodAuthError, PodIdentity, is_pod_token},
     },
     node::context::{ApiResult, NodeContext},
+    registration::RegistrationError,
     store::{
         catalog::{
             CatalogCommand, CatalogState, CommandRejection, CommandReply, LONG_ACCOUNTS_LEVEL, TokenDigest, TokenGrant,

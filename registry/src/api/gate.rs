@@ -33,7 +33,7 @@ use crate::{
     config::LimitConfig,
     error::{CALL_RATE, RegistryApiError},
     identity::authz::{self, CallerRole},
-    node::metrics::metric_handles,
+    metrics::metric_handles,
     store::raft::QuorumState,
 };
 

@@ -19,7 +19,7 @@ use tracing::debug;
 use super::AdminHandler;
 use crate::{
     federation::PeerSideMessage,
-    measurements::observe::traffic::remote_serving_region,
+    measurements::traffic::remote_serving_region,
     node::context::NodeContext,
     operations::{drill_monitor, monitor::peer_traffic::SIGHTINGS_MAX, what_if},
     store::catalog::CatalogState,

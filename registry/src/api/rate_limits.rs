@@ -25,14 +25,14 @@ use tracing::debug;
 use crate::{
     federation::authenticate_peer,
     identity::authz::CallerRole,
-    measurements::quota::{
-        QuotaCoordinator, RateLimitKey, UsageSample,
-        exact::{ExactLimitTables, LimitScope},
-    },
     node::context::NodeContext,
     store::{
         catalog::{CatalogState, WorkloadAccount},
         raft::LeaderState,
+        transient::quota::{
+            QuotaCoordinator, RateLimitKey, UsageSample,
+            exact::{ExactLimitTables, LimitScope},
+        },
     },
 };
 

@@ -15,13 +15,12 @@ use tokio::sync::mpsc;
 use crate::{
     api::peer_messages,
     federation::PeerSideMessage,
-    measurements::health,
     node::{
         context::NodeContext,
         lifecycle::{self, CaRotationTask, CertificateRenewalTask},
     },
     operations::{
-        drill,
+        drill, health,
         monitor::{
             consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::update_gauges, legacy_gaps,
             oidc_keys::poll_oidc_keys, peer_traffic, pod_watch, quorum, revocation_gaps, saving, workload_entries,

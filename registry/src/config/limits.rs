@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh::{limits::SERVICE_PORTS, net::pending_handshakes, ops::ConfigSection};
 
-use crate::discovery::registration::WorkloadLimits;
+use crate::registration::WorkloadLimits;
 
 /// The `[limits]` table: connection, rate and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

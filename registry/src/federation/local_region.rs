@@ -6,12 +6,10 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::import;
-use crate::{
-    measurements::quota::QuotaCoordinator,
-    store::{
-        catalog::{CatalogCommand, CommandReply},
-        raft::{RaftReplica, propose},
-    },
+use crate::store::{
+    catalog::{CatalogCommand, CommandReply},
+    raft::{RaftReplica, propose},
+    transient::quota::QuotaCoordinator,
 };
 
 /// The local region's Raft group. A trait, so that streams can be tested without one.

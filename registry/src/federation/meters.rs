@@ -2,7 +2,7 @@
 
 use mesh::model::Timestamp;
 
-use crate::node::metrics::metric_handles;
+use crate::metrics::metric_handles;
 
 metric_handles! {
     pub(super) struct PeerStreamMetrics {

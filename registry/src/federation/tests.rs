@@ -33,10 +33,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{FederationHandle, LocalRegion, PeerLinkDeps, export};
 use crate::{
     identity::authority::IssuingCa,
-    measurements::quota::{
-        RateLimitKey,
-        coordinator::{QuotaCoordinator, QuotaUsageReport},
-    },
     store::{
         catalog::{
             CatalogCommand, CommandReply, TokenGrant, TokenRecord, WorkloadLease,
@@ -46,6 +42,10 @@ use crate::{
             },
         },
         raft::propose,
+        transient::quota::{
+            RateLimitKey,
+            coordinator::{QuotaCoordinator, QuotaUsageReport},
+        },
         watch::{CatalogPublisher, PublishedEntry, WatchHub},
     },
 };

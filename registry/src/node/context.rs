@@ -25,15 +25,16 @@ use tonic::transport::Channel;
 
 use crate::{
     config::{Config, JwtIssuerConfig},
-    discovery::registration::{DuplicateIdDetector, LostClients},
     error::RegistryApiError,
     federation::{self, FederationHandle},
     identity::{authority::PodAuthenticator, pod_directory::PodDirectory},
-    measurements::observe::{
+    measurements::{
         drill_traffic::DrillTrafficStore, events::EventRecorder, health_cache::HealthCache, load::LoadStore,
         lockouts::LockoutTable, objectives::SloTracker, traffic::TrafficStore,
     },
-    node::{history::HistoryMonitor, metrics::RegistryMetrics},
+    metrics::RegistryMetrics,
+    node::history::HistoryMonitor,
+    registration::{DuplicateIdDetector, LostClients},
     store::{
         catalog::{CatalogCommand, CommandReply},
         raft::{RaftReplica, propose::CommittedProposal, storage::FileSystem},

@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::paths::{find_defining_module, read_crate};
 use crate::{assert_no_violations, read_source_files};
 
-/// Each source directory with its modules, from the lowest layer to the highest. `folder/module` gives the modules of a
-/// folder layers of their own.
-const LAYERS: [(&str, &str); 10] = [
+/// Each source directory with its modules, from the lowest layer to the highest.
+const LAYERS: &[(&str, &str)] = &[
     (
         "mesh/core/src",
         "input names yaml spiffe model limits rules view traffic access route quota edge health",
@@ -21,13 +20,23 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "registry/src",
-        "store/codec store/tags node/metrics identity/authz measurements/diversions measurements/outcomes \
-         measurements/ejections store/catalog discovery/direct identity/authority store/legacy measurements/quota \
-         discovery/registration store/raft store/watch config federation error fuzz identity/pod_directory \
-         node/environment node/history measurements/observe node/context operations/lookup node/cluster_rpc \
-         node/gateway_probe discovery/ingest \
-         node/lifecycle measurements/health operations/what_if operations/drill_monitor operations/drill \
-         operations/monitor operations/public_dns operations/rollout api app",
+        "metrics store identity registration config federation error fuzz measurements node discovery operations api app",
+    ),
+    ("registry/src/store", "codec tags catalog transient legacy raft watch"),
+    ("registry/src/store/transient", "diversions outcomes ejections quota"),
+    ("registry/src/identity", "authz authority pod_directory"),
+    (
+        "registry/src/measurements",
+        "record_file counts traffic load drill_traffic objectives events health_cache lockouts",
+    ),
+    (
+        "registry/src/node",
+        "environment history context cluster_rpc gateway_probe lifecycle",
+    ),
+    ("registry/src/discovery", "direct ingest"),
+    (
+        "registry/src/operations",
+        "lookup health what_if drill_monitor drill monitor public_dns rollout",
     ),
     (
         "proxy/src",
@@ -73,12 +82,9 @@ fn find_layer_violations(sources: &BTreeMap<String, String>, folder: &str, order
     let order: Vec<_> = order.split_whitespace().collect();
     let layers: Vec<Vec<_>> = order
         .iter()
-        .map(|layer| prefix.iter().copied().chain(layer.split('/')).collect())
+        .map(|layer| prefix.iter().copied().chain([*layer]).collect())
         .collect();
     let rank = |path: &[&str]| layers.iter().position(|layer| path.starts_with(layer));
-    let holds_layers = |path: &[&str]| {
-        path.starts_with(&prefix) && rank(path).is_none() && layers.iter().any(|layer| layer.starts_with(path))
-    };
 
     let mut found = BTreeSet::new();
     for (name, layer) in order.iter().zip(&layers) {
@@ -90,8 +96,7 @@ fn find_layer_violations(sources: &BTreeMap<String, String>, folder: &str, order
         let Some(from) = rank(&module.path) else {
             if let Some((name, parent)) = module.path.split_last()
                 && *name != EXEMPT
-                && holds_layers(parent)
-                && !holds_layers(&module.path)
+                && parent == prefix
             {
                 found.insert(format!("{folder}: {name} is missing from LAYERS"));
             }
@@ -99,7 +104,7 @@ fn find_layer_violations(sources: &BTreeMap<String, String>, folder: &str, order
         };
         for path in module.references.iter().map(|reference| &reference.path) {
             let to = rank(path).or_else(|| rank(&find_defining_module(&modules, path).path));
-            if path.strip_suffix(&["*"]).is_some_and(holds_layers) {
+            if path.strip_suffix(&["*"]) == Some(prefix.as_slice()) {
                 found.insert(format!("{}: {} imports all layers with *", module.file, order[from]));
             } else if let Some(to) = to.filter(|to| *to > from) {
                 found.insert(format!("{}: {} refers to {}", module.file, order[from], order[to]));
@@ -112,10 +117,13 @@ fn find_layer_violations(sources: &BTreeMap<String, String>, folder: &str, order
 #[test]
 fn modules_refer_only_to_lower_layers() {
     let sources = read_source_files(".rs");
-    let broken = LAYERS.map(|(folder, order)| find_layer_violations(&sources, folder, order));
+    let broken: Vec<_> = LAYERS
+        .iter()
+        .flat_map(|(folder, order)| find_layer_violations(&sources, folder, order))
+        .collect();
     assert_no_violations(
         "a module may refer only to those before it in LAYERS; move the shared item down",
-        &broken.concat(),
+        &broken,
     );
 }
 

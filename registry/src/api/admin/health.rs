@@ -3,7 +3,7 @@
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
-use crate::{api::fields::parse_optional, measurements::health::assess_services, node::context::ApiResult};
+use crate::{api::fields::parse_optional, node::context::ApiResult, operations::health::assess_services};
 
 impl AdminHandler {
     pub(crate) async fn get_service_health(

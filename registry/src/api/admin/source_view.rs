@@ -20,7 +20,7 @@ use proto::admin::v1::EndpointLoadRequest;
 
 use super::AdminHandler;
 use crate::{
-    measurements::observe::load::keep_current_reports,
+    measurements::load::keep_current_reports,
     node::cluster_rpc::{NodeClients, region_loads},
     store::catalog::CatalogState,
 };

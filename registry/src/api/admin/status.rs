@@ -15,8 +15,8 @@ use super::{AdminHandler, ingresses::list_gateway_warnings};
 use crate::{
     api::fields::to_strings,
     discovery::direct::describe_excess_entries,
-    measurements::health::list_unreachable_gateways,
     node::context::{ApiResult, NodeContext},
+    operations::health::list_unreachable_gateways,
     store::{
         catalog::{CatalogState, DivergenceSubject},
         raft::NodeStatus,

@@ -17,8 +17,8 @@ use super::{AdminHandler, saturate_to_u64, status::policies};
 use crate::{
     api::fields::{parse_optional, parse_set},
     error::check_parsed_field,
-    measurements::health::summarize_node,
     node::{cluster_rpc::NodeClients, context::ApiResult},
+    operations::health::summarize_node,
 };
 
 /// Used when the request specifies no time window.

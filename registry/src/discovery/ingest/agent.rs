@@ -39,13 +39,13 @@ use super::{
     unnamed,
 };
 use crate::{
-    discovery::registration::{
+    error::{ATTACH_RATE, RegistryApiError},
+    measurements::traffic::taps,
+    node::context::{ApiResult, NodeContext},
+    registration::{
         admit::{self, RegistrationValidator},
         duplicate_id::DuplicateAgentId,
     },
-    error::{ATTACH_RATE, RegistryApiError},
-    measurements::observe::traffic::taps,
-    node::context::{ApiResult, NodeContext},
     store::catalog::{CatalogCommand, CommandReply, LeaseHolderId, WorkloadLease},
 };
 

@@ -18,7 +18,8 @@ use super::{
 };
 use crate::{
     error::RegistryApiError,
-    node::{context::ApiResult, environment::delayed_interval, metrics::RegistryMetrics},
+    metrics::RegistryMetrics,
+    node::{context::ApiResult, environment::delayed_interval},
     store::{
         catalog::{CatalogCommand, CatalogState, HELD_LEASE_LEVEL, LeaseHolderId},
         raft::{NodeStatus, QuorumState, RaftReplica, propose},

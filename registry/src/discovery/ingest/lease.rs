@@ -10,7 +10,7 @@ use std::{
 use mesh::model::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{discovery::registration::LostClients, store::catalog::LeaseHolderId};
+use crate::{registration::LostClients, store::catalog::LeaseHolderId};
 
 /// How long to wait before proposing the same expiry again.
 const REPROPOSE_AFTER: Duration = Duration::from_secs(5);

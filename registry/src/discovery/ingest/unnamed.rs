@@ -9,8 +9,8 @@ use std::{sync::Arc, time::Duration};
 use mesh::model::Timestamp;
 
 use crate::{
-    discovery::registration::admit::RegistrationError,
     node::context::NodeContext,
+    registration::admit::RegistrationError,
     store::catalog::{CatalogCommand, CatalogState, WEIGHT_MAX_DEFAULT, WorkloadLease},
 };
 

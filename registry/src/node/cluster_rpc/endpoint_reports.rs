@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mesh::model::WorkloadId;
 
-use crate::{
-    measurements::ejections::ProxyEjections,
-    store::raft::{NodeRequestRef, NodeResponse, RaftReplica},
+use crate::store::{
+    raft::{NodeRequestRef, NodeResponse, RaftReplica},
+    transient::ejections::ProxyEjections,
 };
 
 /// Short, because an operator may be waiting.

@@ -5,11 +5,11 @@ use std::time::Duration;
 use mesh::runtime::Shutdown;
 
 use crate::{
-    measurements::quota::coordinator::{QuotaCoordinator, QuotaGrant, QuotaUsageReport},
     node::environment::delayed_interval,
     store::{
         catalog::CatalogState,
         raft::{LeaderState, NodeRequestRef, NodeResponse, RaftReplica},
+        transient::quota::coordinator::{QuotaCoordinator, QuotaGrant, QuotaUsageReport},
     },
 };
 

@@ -11,7 +11,7 @@ use proto::{
 
 use super::NodeContext;
 use crate::{
-    measurements::observe::counts::RequestTables,
+    measurements::counts::RequestTables,
     store::catalog::{CatalogState, WorkloadLease},
 };
 

@@ -15,9 +15,8 @@ use super::{
 };
 use crate::{
     error::RegistryApiError,
-    measurements::health,
     node::context::{ApiResult, NodeContext},
-    operations::what_if,
+    operations::{health, what_if},
     store::catalog::{CatalogState, CommandRejection},
 };
 

@@ -17,8 +17,8 @@ use super::{
     report::{DrillEnding, SKIPPED, StoredDrill},
 };
 use crate::{
-    measurements::health,
     node::context::{ApiResult, NodeContext},
+    operations::health,
     store::catalog::{CatalogState, DRILL_RUNS_LEVEL, DrillPhase},
 };
 

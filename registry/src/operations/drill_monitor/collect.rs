@@ -15,7 +15,7 @@ use proto::{
 };
 
 use crate::{
-    measurements::observe::{
+    measurements::{
         counts::{ROWS_MAX, is_known_region},
         load::complete_endpoint_loads,
     },

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use mesh::traffic::verdict::EffectEvidence;
 use proto::admin::v1 as pb;
 
-use crate::{measurements::observe::counts::RequestTables, store::catalog::CatalogState};
+use crate::{measurements::counts::RequestTables, store::catalog::CatalogState};
 
 /// Traffic has left once the gateway has reported none for this long.
 const UNUSED_MS: u64 = 3_000;

@@ -6,7 +6,7 @@ use mesh::traffic::verdict::Movement;
 use proto::{admin::v1 as pb, federation::v1::ServiceLoad};
 
 use super::{collect::matches_scope, source::UNLISTED};
-use crate::measurements::observe::counts::{CalleeCounts, RequestTables};
+use crate::measurements::counts::{CalleeCounts, RequestTables};
 
 /// Where one service's requests went during a step.
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -5,7 +5,7 @@ use std::ops::Range;
 use proto::admin::v1 as pb;
 
 use super::collect::OTHER_REGIONS;
-use crate::measurements::observe::counts::CalleeCounts;
+use crate::measurements::counts::CalleeCounts;
 
 const SAMPLES_MAX: usize = 120;
 const FIRST_INTERVAL_MS: u64 = 1_000;

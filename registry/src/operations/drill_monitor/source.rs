@@ -8,9 +8,7 @@ use mesh::{
 };
 use proto::federation::v1::{DrillTrafficReport, TrafficWindow};
 
-use crate::measurements::observe::counts::{
-    CalleeCounts, ROWS_MAX, RequestTables, decode_callee_counts, encode_callee_counts,
-};
+use crate::measurements::counts::{CalleeCounts, ROWS_MAX, RequestTables, decode_callee_counts, encode_callee_counts};
 
 /// The service under which a checkpoint sums those that it has no room for. It counts only in the totals.
 pub(super) const UNLISTED: &str = "unlisted.isthmus-system";

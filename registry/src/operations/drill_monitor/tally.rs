@@ -26,7 +26,7 @@ use super::{
     series::DrillSeries,
     source::{SourceCounters, UNLISTED},
 };
-use crate::measurements::observe::counts::CalleeCounts;
+use crate::measurements::counts::CalleeCounts;
 
 /// How often proxies report during a drill.
 pub(super) const REPORT_INTERVAL_MS: u64 = 1_000;

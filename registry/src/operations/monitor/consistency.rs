@@ -176,16 +176,14 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::{
-        measurements::quota::QuotaCoordinator,
-        store::{
-            catalog::{
-                CommandReply,
-                testing::{TestCatalog, build_workload_lease, export_command, init_command, parse_id},
-            },
-            raft::propose,
-            watch::{CatalogPublisher, PublishedEntry},
+    use crate::store::{
+        catalog::{
+            CommandReply,
+            testing::{TestCatalog, build_workload_lease, export_command, init_command, parse_id},
         },
+        raft::propose,
+        transient::quota::QuotaCoordinator,
+        watch::{CatalogPublisher, PublishedEntry},
     };
 
     /// A fake Raft group of three nodes that apply the same log.

@@ -24,7 +24,7 @@ use proto::{
 use tracing::debug;
 
 use crate::{
-    measurements::observe::traffic::REPORT_EDGES_MAX,
+    measurements::traffic::REPORT_EDGES_MAX,
     node::{cluster_rpc::NodeClients, context::NodeContext, environment::delayed_interval},
 };
 

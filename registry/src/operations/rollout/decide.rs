@@ -13,7 +13,7 @@ use mesh::{
 };
 use serde_json::Value;
 
-use crate::measurements::observe::traffic::HEALTH_WINDOW;
+use crate::measurements::traffic::HEALTH_WINDOW;
 
 /// The period of the recent requests.
 pub(super) const RECENT_WINDOW: Duration = Duration::from_secs(60);

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::decide::{OperatorCommand, RECENT_WINDOW, RolloutInputs, RolloutObservations, next_rollout_state};
 use crate::{
-    measurements::observe::traffic::HEALTH_WINDOW,
+    measurements::traffic::HEALTH_WINDOW,
     node::{
         cluster_rpc::NodeClients,
         context::{ApiResult, NodeContext},

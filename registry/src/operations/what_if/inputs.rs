@@ -17,12 +17,13 @@ use proto::admin::v1 as pb;
 use tokio::time::timeout;
 
 use crate::{
-    measurements::{health::assess_services, observe::load::keep_current_reports},
+    measurements::load::keep_current_reports,
     node::{
         cluster_rpc::{NodeClients, node_loads, region_loads},
         context::NodeContext,
         gateway_probe::probe_gateway,
     },
+    operations::health::assess_services,
     store::catalog::{CatalogState, WorkloadLease},
 };
 

@@ -18,7 +18,7 @@ use super::{
     forecast::{evaluate_access, forecast_own_region, is_exported, is_shared, query_peer},
     validate_request,
 };
-use crate::{measurements::observe::load::RPS_MAX, node::context::NodeContext};
+use crate::{measurements::load::RPS_MAX, node::context::NodeContext};
 
 /// Allows for the peer's own queries to its nodes and its destinations.
 const FORECAST_TIMEOUT: Duration = Duration::from_millis(2_500);

@@ -17,7 +17,7 @@ use super::{
     wire::{NodeRequestRef, NodeResponse},
 };
 use crate::{
-    node::metrics::metric_handles,
+    metrics::metric_handles,
     store::catalog::{CatalogCommand, CommandBatch, CommandReply},
 };
 

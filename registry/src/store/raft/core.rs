@@ -29,11 +29,11 @@ use super::{
     propose::{PendingProposal, ProposalFailure, ProposalReceiver, ProposeError, RequestOrigin},
     type_config::{Membership, Raft, RaftMetrics},
 };
-use crate::{
-    measurements::{
+use crate::store::{
+    catalog::CatalogCommand,
+    transient::{
         diversions::DiversionTable, ejections::EjectionTable, outcomes::OutcomeTable, quota::QuotaCoordinator,
     },
-    store::catalog::CatalogCommand,
 };
 
 /// State shared by all tasks of one Raft replica.

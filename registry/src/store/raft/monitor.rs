@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::{core::ReplicaCore, membership::JOIN_TIMEOUT, type_config::log_index};
-use crate::{node::metrics::metric_handles, store::catalog::LEVEL};
+use crate::{metrics::metric_handles, store::catalog::LEVEL};
 
 /// Delay before a removed node stops, so that its last response can be sent and a leader that re-added it can make
 /// contact.

@@ -44,11 +44,11 @@ use super::{
     storage::{HintFile, ReplicaStorage},
     type_config::{LogId, Raft},
 };
-use crate::{
-    measurements::{
+use crate::store::{
+    catalog::{CatalogCommand, CatalogPublisher, CatalogState},
+    transient::{
         diversions::DiversionTable, ejections::EjectionTable, outcomes::OutcomeTable, quota::QuotaCoordinator,
     },
-    store::catalog::{CatalogCommand, CatalogPublisher, CatalogState},
 };
 
 /// Handle to this node's Raft replica. Clones share the same replica.

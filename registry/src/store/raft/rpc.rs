@@ -8,7 +8,7 @@ use super::{
     core::LeaderState,
     wire::{NodeRequestRef, NodeResponse},
 };
-use crate::measurements::{
+use crate::store::transient::{
     diversions::DiversionTable, ejections::EjectionTable, outcomes::OutcomeTable, quota::QuotaCoordinator,
 };
 

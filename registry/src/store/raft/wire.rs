@@ -11,13 +11,14 @@ use super::{
     propose::{self, ProposalFailure},
     witness::MemberReport,
 };
-use crate::{
-    measurements::{
+use crate::store::{
+    catalog::CatalogCommand,
+    tags::tags,
+    transient::{
         ejections::ProxyEjections,
         outcomes::ForwardedOutcomes,
         quota::coordinator::{QuotaGrant, QuotaUsageReport},
     },
-    store::{catalog::CatalogCommand, tags::tags},
 };
 
 /// A request with its sender and its receiver.

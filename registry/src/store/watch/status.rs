@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::sidecars::{Mailbox, SidecarSubscriber};
 
-use crate::node::metrics::metric_handles;
+use crate::metrics::metric_handles;
 
 /// Maximum subscribers per node, unless it allows more connections. Each holds a stream and a few kilobytes.
 const SUBSCRIBERS_MAX: usize = 10_000;

@@ -8,7 +8,7 @@ use mesh::{
 };
 use proto::admin::v1::NodeFinding;
 
-use crate::{measurements::ejections::ProxyEjections, store::catalog::CatalogState};
+use crate::store::{catalog::CatalogState, transient::ejections::ProxyEjections};
 
 /// One finding for each region.
 pub(super) fn list_unreachable_standbys(state: &CatalogState, reports: Vec<ProxyEjections>) -> Vec<NodeFinding> {

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::AgentSession;
 use crate::{
-    measurements::{ejections::IDS_MAX, observe::traffic::REPORT_EDGES_MAX},
-    store::catalog::CatalogState,
+    measurements::traffic::REPORT_EDGES_MAX,
+    store::{catalog::CatalogState, transient::ejections::IDS_MAX},
 };
 
 /// An outsider that gives up sooner shows only its own impatience.

@@ -21,10 +21,6 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     golden::{GoldenFile, samples},
-    measurements::{
-        ejections::ProxyEjections,
-        quota::coordinator::{QuotaGrant, QuotaUsageReport},
-    },
     store::{
         catalog::{
             CommandBatch,
@@ -42,6 +38,10 @@ use crate::{
             snapshot::{self, SnapshotHeader},
             type_config::{LogId, RaftEntry, TypeConfig, Vote, decode_versioned, encode_with_version},
             wire::{NodeRequest, NodeResponse, ReadIndexResponse, RequestEnvelope, ResponseEnvelope},
+        },
+        transient::{
+            ejections::ProxyEjections,
+            quota::coordinator::{QuotaGrant, QuotaUsageReport},
         },
     },
 };

@@ -408,7 +408,7 @@ async fn diversion_reaches_the_other_nodes_while_one_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outcomes_reach_the_other_nodes_while_one_is_down() {
-    use crate::measurements::outcomes::tests::report;
+    use crate::store::transient::outcomes::tests::report;
     let mut world = RaftTestCluster::start_three_nodes().await;
     world.stop(2).await;
     let (first, third) = (world.replica(1), world.replica(3));

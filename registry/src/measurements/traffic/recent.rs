@@ -14,7 +14,7 @@ use mesh::{
 };
 use proto::{admin::v1 as pb, registry::v1::Traffic};
 
-use crate::measurements::ejections::{ID_BYTES_MAX, IDS_MAX};
+use crate::store::transient::ejections::{ID_BYTES_MAX, IDS_MAX};
 
 /// The period that an assessment covers: two reports of each proxy.
 pub(crate) const HEALTH_WINDOW: Duration = Duration::from_secs(10);

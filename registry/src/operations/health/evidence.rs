@@ -9,7 +9,7 @@ use mesh::{
 };
 
 use crate::{
-    measurements::observe::{
+    measurements::{
         health_cache::HealthMeasurements,
         traffic::{HEALTH_LOOK_BACK, HEALTH_WINDOW},
     },
@@ -167,7 +167,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        measurements::health::measure::{add_node_report, locate_reported_endpoints},
+        operations::health::measure::{add_node_report, locate_reported_endpoints},
         store::catalog::{
             CatalogCommand, ImportSet,
             testing::{

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::{HistoryCoverage, TrafficHistory, TrafficReporter, slots::PackedBuckets};
-use crate::measurements::observe::record_file::{
+use crate::measurements::record_file::{
     check_file_version, read_chunk, read_chunked_list, write_chunk, write_chunked_list,
 };
 

@@ -20,9 +20,9 @@ use super::{
     counts::{find_or_add_row, is_known_region},
     traffic::REPORT_EDGES_MAX,
 };
-use crate::{
-    measurements::ejections::ProxyEjections,
-    store::catalog::{CatalogState, WorkloadLease},
+use crate::store::{
+    catalog::{CatalogState, WorkloadLease},
+    transient::ejections::ProxyEjections,
 };
 
 /// Maximum pairs of a client and a service. Inbound rates need no limit of their own: there is one per endpoint.

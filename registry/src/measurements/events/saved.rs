@@ -16,7 +16,7 @@ use super::{
     describe::new_event,
     log::{EventDetail, EventLog},
 };
-use crate::measurements::observe::record_file::{
+use crate::measurements::record_file::{
     check_file_version, read_chunk, read_chunked_list, write_chunk, write_chunked_list,
 };
 

@@ -217,7 +217,7 @@ impl EventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{measurements::observe::events::describe::new_event, store::catalog::testing::parse_id};
+    use crate::{measurements::events::describe::new_event, store::catalog::testing::parse_id};
 
     #[test]
     fn health_events_evict_no_others() {

@@ -12,7 +12,7 @@ use mesh::{
 use proto::{admin::v1 as pb, registry::v1::Traffic};
 
 use crate::{
-    measurements::observe::{health_cache::HealthMeasurements, load::keep_current_reports, traffic::HEALTH_WINDOW},
+    measurements::{health_cache::HealthMeasurements, load::keep_current_reports, traffic::HEALTH_WINDOW},
     node::{
         cluster_rpc::{NodeClients, node_loads},
         context::NodeContext,

@@ -25,7 +25,7 @@ use self::{
     slots::PackedBuckets,
     window::PackedTrafficWindow,
 };
-use crate::measurements::observe::counts::find_or_add_row;
+use crate::measurements::counts::find_or_add_row;
 
 /// Memory limit for the packed request counts. Amounts to about 80 MB including names and spare vector capacity.
 const BYTES_MAX: usize = 48 << 20;

@@ -13,7 +13,7 @@ const BUCKET_HEADER_BYTES: usize = 4 + 2;
 
 /// The time buckets of one caller-callee pair, packed into a byte buffer, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(in crate::measurements::observe::traffic) struct PackedBuckets {
+pub(in crate::measurements::traffic) struct PackedBuckets {
     bytes: Vec<u8>,
     /// Offset of the newest bucket.
     newest: usize,

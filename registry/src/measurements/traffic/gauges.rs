@@ -11,7 +11,7 @@ use mesh::{
     traffic::{RequestStats, TrafficEdge, WaitingRequests},
 };
 
-use crate::measurements::observe::counts::find_or_add_row;
+use crate::measurements::counts::find_or_add_row;
 
 /// How long a proxy's count of waiting requests stays valid: two reports, and some delay.
 const PROXY_VALIDITY: Duration = Duration::from_secs(12);

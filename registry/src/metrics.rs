@@ -26,7 +26,7 @@ macro_rules! metric_handles {
         /// Metric handles. Their help texts describe them.
         #[derive(Debug)]
         $vis struct $name {
-            $(pub(crate) $field: $crate::node::metrics::metric_handles!(@type $kind),)*
+            $(pub(crate) $field: $crate::metrics::metric_handles!(@type $kind),)*
         }
 
         impl $name {

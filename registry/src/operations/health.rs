@@ -18,7 +18,7 @@ use self::{
 };
 pub(crate) use self::{measure::summarize_node, monitor::monitor_services};
 use crate::{
-    measurements::observe::{health_cache::HealthMeasurements, traffic::HEALTH_WINDOW},
+    measurements::{health_cache::HealthMeasurements, traffic::HEALTH_WINDOW},
     node::{cluster_rpc::NodeClients, context::NodeContext},
 };
 
