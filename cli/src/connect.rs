@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
-use mesh::{identity::LocalIdentity, input::read_credential, net::nodes};
+use mesh::{
+    identity::LocalIdentity,
+    input::{check_host_port, read_credential},
+    net::nodes,
+};
 use tonic::{Code, Response, Status};
 
 use crate::{
@@ -56,9 +60,8 @@ pub(crate) fn find_registry_addresses(given: &[String], dir: &Path) -> CliResult
         given.to_vec()
     };
     for address in &addresses {
-        let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-        if !port.is_some_and(|(_, port)| port.parse::<u16>().is_ok_and(|port| port > 0)) {
-            let text = format!("registry address {address:?} is not host:port; write for example {DEFAULT_ADDRESS}");
+        if let Err(error) = check_host_port(address) {
+            let text = format!("registry address {address:?} {error}; write for example {DEFAULT_ADDRESS}");
             return Err(CliError::usage(text));
         }
     }

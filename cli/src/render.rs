@@ -4,7 +4,7 @@ pub(crate) mod chart;
 mod figures;
 pub(crate) mod report;
 
-use std::{collections::BTreeMap, fmt::Display, io::Write as _, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, io::Write as _, time::Duration};
 
 use mesh::input::{escape_chars, is_unprintable};
 use serde::{Serialize, Serializer};
@@ -293,14 +293,6 @@ pub(crate) fn serialize_regions<S: Serializer>(regions: &BTreeMap<String, u64>, 
         .iter()
         .map(|(name, count)| (non_empty_or(name, "nobody"), count));
     BTreeMap::from_iter(named).serialize(to)
-}
-
-/// `host:port`, with the brackets that IPv6 needs.
-pub(crate) fn format_host_port(host: &str, port: impl Display) -> String {
-    match host.parse() {
-        Ok(IpAddr::V6(address)) => format!("[{address}]:{port}"),
-        _ => format!("{host}:{port}"),
-    }
 }
 
 #[cfg(test)]

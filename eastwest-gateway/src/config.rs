@@ -2,13 +2,14 @@
 //! Defaults are documented on the fields.
 
 use std::{
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use mesh::{
     admin,
+    input::split_host_port,
     model::{ClusterId, GatewayId, RegionId, Zone},
     net::{copy::RelayTimeouts, hello::HELLO_BYTES_MAX, pending_handshakes, silence::SilenceLimit},
     ops::{ConfigErrors, ConfigSection},
@@ -159,7 +160,10 @@ impl Config {
 
 fn read_advertise_address(file: &ConfigSection, listen: SocketAddr) -> String {
     if let Some(advertise) = file.optional::<String>("advertise") {
-        file.check_host_port("advertise", &advertise);
+        // Proxies can also dial an IPv6 address without brackets.
+        if !matches!(split_host_port(&advertise), Some((host, 1..)) if host.parse::<Ipv6Addr>().is_ok()) {
+            file.check_host_port("advertise", &advertise);
+        }
         return advertise;
     }
     if listen.port() == 0 && !file.has("advertise") {

@@ -19,6 +19,7 @@ use kube::{
 };
 use mesh::{
     identity::{TrustDomain, system},
+    input::format_host_port,
     model::{ClusterId, RegionId},
     renew::PodCredentials,
     runtime::{ExponentialBackoff, clock},
@@ -389,7 +390,7 @@ impl KubeClusterClient {
                 let families = service
                     .and_then(|service| service.spec?.ip_families)
                     .unwrap_or_default();
-                Ok(pick_node_address(&node, &families).map(|host| join_host_port(&host, port)))
+                Ok(pick_node_address(&node, &families).map(|host| format_host_port(&host, port)))
             }
             None => Ok(None),
         }
@@ -454,12 +455,12 @@ pub(crate) fn find_service_exposure(service: &Service) -> Option<ServiceExposure
             let status = service.status.as_ref()?.load_balancer.as_ref()?;
             let ingress = status.ingress.as_ref()?.first()?;
             let host = ingress.ip.as_ref().or(ingress.hostname.as_ref())?;
-            let address = join_host_port(host, port.port.try_into().ok()?);
+            let address = format_host_port(host, u16::try_from(port.port).ok()?);
             Some(ServiceExposure::Address(address))
         }
         "NodePort" => Some(ServiceExposure::NodePort(port.node_port?.try_into().ok()?)),
         "ClusterIP" => {
-            let address = join_host_port(spec.cluster_ip.as_ref()?, port.port.try_into().ok()?);
+            let address = format_host_port(spec.cluster_ip.as_ref()?, u16::try_from(port.port).ok()?);
             Some(ServiceExposure::ClusterIp(address))
         }
         _ => None,
@@ -480,14 +481,6 @@ fn pick_node_address(node: &Node, families: &[String]) -> Option<String> {
     };
     let found = of("ExternalIP").or_else(|| of("InternalIP"))?;
     Some(found.address.clone())
-}
-
-fn join_host_port(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
 }
 
 #[cfg(test)]

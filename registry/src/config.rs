@@ -6,7 +6,7 @@ mod limits;
 mod signer;
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{SocketAddr, SocketAddrV4},
     ops::RangeInclusive,
     path::PathBuf,
     sync::Arc,
@@ -16,6 +16,7 @@ use std::{
 use mesh::{
     dns::{self, public::PublicDnsConfig},
     identity::TrustDomain,
+    input::check_host_port,
     model::{ClusterId, NodeId, RegionId, Timestamp, Zone},
     ops::{ConfigErrors, ConfigSection},
 };
@@ -388,7 +389,7 @@ fn read_advertise_config(section: &ConfigSection, listen: &ListenConfig) -> Adve
             }
             return listen.to_string();
         };
-        if let Err(error) = check_host_port(&text) {
+        if let Err(error) = check_advertised_address(&text) {
             section.add_error(key, format!("{text:?} {error}"));
         }
         text
@@ -400,22 +401,10 @@ fn read_advertise_config(section: &ConfigSection, listen: &ListenConfig) -> Adve
     }
 }
 
-/// Checks `host:port`: a name, an IPv4 address, or an IPv6 address in brackets.
-pub(crate) fn check_host_port(text: &str) -> Result<(), &'static str> {
-    const EXPECTED: &str = "is not host:port; write for example \"registry-1.eu:15012\" or \"10.0.0.1:15012\"";
-    let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
-    if !port.parse::<u16>().is_ok_and(|port| port != 0) {
-        return Err("has no port from 1 to 65535");
-    }
-    if let Some(inner) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        let address = inner.parse::<std::net::Ipv6Addr>();
-        return address.map(drop).map_err(|_| "has no IPv6 address in its brackets");
-    }
-    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
-    if host.is_empty() || host.len() > 253 || !host.bytes().all(good) {
-        return Err(EXPECTED);
-    }
-    if host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified()) {
+/// Checks the `host:port` at which others reach a node.
+pub(crate) fn check_advertised_address(text: &str) -> Result<(), &'static str> {
+    check_host_port(text)?;
+    if text.parse::<SocketAddrV4>().is_ok_and(|it| it.ip().is_unspecified()) {
         return Err("is not a specific host; use the address at which others reach this node");
     }
     Ok(())
@@ -515,7 +504,7 @@ pub(crate) mod tests {
             ("fd00::1:15012", false),
             ("a b:15012", false),
         ] {
-            assert_eq!(check_host_port(text).is_ok(), good, "{text}");
+            assert_eq!(check_advertised_address(text).is_ok(), good, "{text}");
         }
     }
 

@@ -1,7 +1,10 @@
 //! Decodes and escapes user-supplied text, and defines the limits on input files. Deterministic, no I/O.
 
+mod address;
 mod limit;
 
+#[doc(hidden)]
+pub use address::{check_host_port, format_host_port, split_host_port};
 pub use limit::*;
 
 #[doc(hidden)]

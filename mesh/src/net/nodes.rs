@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use crate::{
     identity::{SvidError, write_private_file},
-    input::{CREDENTIAL_SIZE, read_stream},
+    input::{CREDENTIAL_SIZE, check_host_port, read_stream},
     ops::retry_save,
 };
 
@@ -29,8 +29,6 @@ pub use crate::compat::net_nodes::*;
 /// Maximum number of registry addresses to keep. A registry has at most five nodes, plus extras while nodes are
 /// replaced.
 const NODES_MAX: usize = 16;
-/// Maximum length of a `host:port` address.
-const ADDRESS_BYTES_MAX: usize = 261;
 
 /// Shared handle to the configured and discovered registry addresses, and to the open connection.
 #[derive(Clone, Debug)]
@@ -94,7 +92,7 @@ impl RegistryNodes {
 
     /// Replaces and persists the discovered addresses. An empty list is ignored.
     pub async fn update_discovered(&self, mut discovered: Vec<String>) {
-        discovered.retain(|address| is_host_port(address));
+        discovered.retain(|address| check_host_port(address).is_ok());
         discovered.truncate(NODES_MAX);
         if discovered.is_empty() || discovered == **self.discovered.load() {
             return;
@@ -132,16 +130,12 @@ impl RegistryNodes {
     }
 }
 
-fn is_host_port(text: &str) -> bool {
-    text.contains(':') && text.len() <= ADDRESS_BYTES_MAX && !text.contains(char::is_whitespace)
-}
-
 /// Reads one address per line. A missing file yields an empty list. Blocking.
 pub fn load_node_addresses(file: &Path) -> io::Result<Vec<String>> {
     let bytes = File::open(file).and_then(|file| read_stream(file, &CREDENTIAL_SIZE));
     match bytes.and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other)) {
         Ok(text) => {
-            let lines = text.lines().map(str::trim).filter(|line| is_host_port(line));
+            let lines = text.lines().map(str::trim).filter(|line| check_host_port(line).is_ok());
             Ok(lines.take(NODES_MAX).map(str::to_owned).collect())
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -14,7 +14,7 @@ use std::{
 use thiserror::Error;
 use toml::{Table, Value};
 
-use crate::input::{BOM, CONFIG_DEPTH, CONFIG_SIZE, NOT_UTF8};
+use crate::input::{BOM, CONFIG_DEPTH, CONFIG_SIZE, NOT_UTF8, check_host_port};
 
 /// All errors in a configuration file, each with its key and a suggested fix.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -261,10 +261,8 @@ impl ConfigSection {
     /// Records an error unless `text`, the value of `key`, is `host:port`.
     #[doc(hidden)]
     pub fn check_host_port(&self, key: &str, text: &str) {
-        let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-        if !matches!(port.map(|(_, port)| port.parse::<u16>()), Some(Ok(1..))) {
-            let error = format!("{text:?} is not of the form host:port with a port from 1 to 65535");
-            self.add_error(key, error);
+        if let Err(error) = check_host_port(text) {
+            self.add_error(key, format!("{text:?} {error}"));
         }
     }
 

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{FutureExt, future::BoxFuture};
 use mesh::{
     identity::system,
+    input::split_host_port,
     model::{NodeId, Zone},
     runtime::{ExitPolicy, ExponentialBackoff, clock},
 };
@@ -34,8 +35,6 @@ use crate::{
         },
     },
 };
-
-const ADDRESS_BYTES_MAX: usize = 261;
 
 /// Handles join requests from new registry nodes.
 pub(crate) struct NodeJoinHandler(pub(crate) Arc<NodeContext>);
@@ -127,7 +126,7 @@ fn parse_node_addresses(request: &JoinRequest) -> ApiResult<NodeAddresses> {
         ("api_address", &request.api_address),
         ("federation_address", &request.federation_address),
     ] {
-        if address.is_empty() || address.len() > ADDRESS_BYTES_MAX || !address.contains(':') {
+        if split_host_port(address).is_none() {
             return Err(invalid_field(name, "is not host:port"));
         }
     }

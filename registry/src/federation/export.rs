@@ -3,6 +3,7 @@
 
 use mesh::{
     identity::TrustBundle,
+    input::split_host_port,
     model::{Incarnation, RegionId, WireError},
 };
 use proto::federation::v1 as pb;
@@ -14,8 +15,6 @@ pub use crate::compat::federation_export::*;
 
 /// Maximum addresses per region, more than a Raft group has nodes.
 const ADDRESSES_MAX: usize = 32;
-/// Maximum length of a `host:port` address.
-const ADDRESS_BYTES_MAX: usize = 261;
 
 /// A region's name, trust bundle and addresses, as exchanged with peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +60,7 @@ impl TryFrom<pb::PeerCard> for RegionDescriptor {
             return Err(WireError::new("card.bundle", error));
         }
         check_entry_count("card.addresses", card.addresses.len(), ADDRESSES_MAX)?;
-        if let Some(address) = card.addresses.iter().find(|address| !is_host_port(address)) {
+        if let Some(address) = card.addresses.iter().find(|it| split_host_port(it).is_none()) {
             let reason = format!("{address:?} is not host:port");
             return Err(WireError::new("card.addresses", reason));
         }
@@ -72,11 +71,6 @@ impl TryFrom<pb::PeerCard> for RegionDescriptor {
             incarnation: Incarnation(card.incarnation),
         })
     }
-}
-
-fn is_host_port(address: &str) -> bool {
-    let is_valid = |(host, port): (&str, &str)| !host.is_empty() && port.parse::<u16>().is_ok();
-    address.len() <= ADDRESS_BYTES_MAX && address.rsplit_once(':').is_some_and(is_valid)
 }
 
 pub(super) fn check_entry_count(field: &'static str, count: usize, max: usize) -> Result<(), WireError> {

@@ -1,5 +1,6 @@
 //! `isthmus services`, `endpoints` and `resolve`: list the service catalog and resolve names.
 
+use mesh::input::format_host_port;
 use proto::{
     admin::v1::{
         EndpointList, Export, ListEndpointsRequest, ListServicesRequest, ReadOptions, ReleaseUnverifiedRequest,
@@ -13,7 +14,7 @@ use crate::{
     cmd::CommandContext,
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult},
-    render::{TextTable, format_host_port, join_items},
+    render::{TextTable, join_items},
 };
 
 pub(crate) async fn run(context: &CommandContext, args: ServicesArgs) -> CliResult {

@@ -3,6 +3,7 @@
 
 use std::{fs::File, io::Write as _};
 
+use mesh::input::format_host_port;
 use toml::Value;
 
 use crate::{
@@ -10,7 +11,7 @@ use crate::{
     daemon::parse_config,
     failure::{CliError, CliExitCode, CliResult},
     machine,
-    render::{format_host_port, print_stdout},
+    render::print_stdout,
 };
 
 const REGISTRY: &str = include_str!("../../../../deploy/config/registry.toml");

@@ -7,6 +7,7 @@ use std::{
     path::Path,
 };
 
+use mesh::input::format_host_port;
 use toml::Value;
 
 use crate::{
@@ -15,7 +16,6 @@ use crate::{
     daemon,
     failure::{CliError, CliResult},
     regions::{LocalRegion, LocalRegions},
-    render::format_host_port,
 };
 
 /// The documented default ports, in addition to those in `init`. The gateway avoids its usual admin ports, which leaves

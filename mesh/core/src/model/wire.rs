@@ -18,7 +18,10 @@ use super::{
     CatalogResource, Cursor, Endpoint, EndpointState, EndpointTransport, ExportAudience, Gateway, Incarnation,
     LABELS_MAX, Locality, PORTS_MAX, Port, ResourceKey, Revision, Service, ServiceName, Timestamp,
 };
-use crate::spiffe::{SpiffeId, TrustBundle, TrustDomain};
+use crate::{
+    input::split_host_port,
+    spiffe::{SpiffeId, TrustBundle, TrustDomain},
+};
 
 /// Maximum length of a label's key or value, and of other short texts.
 const TEXT_BYTES_MAX: usize = 256;
@@ -235,8 +238,7 @@ impl TryFrom<pb::Gateway> for Gateway {
     type Error = WireError;
     fn try_from(gateway: pb::Gateway) -> Result<Self, WireError> {
         check_max_len("gateway.address", gateway.address.len(), 261)?;
-        let parts = gateway.address.rsplit_once(':');
-        if parts.is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
+        if split_host_port(&gateway.address).is_none() {
             let problem = format!("{:?} is not host:port", gateway.address);
             return Err(WireError::new("gateway.address", problem));
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::{Version, header::CONTENT_TYPE};
 use mesh::{
+    input::format_host_port,
     route::{ExternalRoute, ExternalTarget, RouteEntry},
     rules::TrafficKind,
     runtime::clock,
@@ -20,7 +21,7 @@ use crate::{
     outbound::{
         egress::{
             connect::connect_external_host,
-            connection::{DirectConnection, format_authority},
+            connection::DirectConnection,
             passthrough::{PassthroughPeer, forward_direct_request},
         },
         local_reply::{OutboundError, OutboundRequestError},
@@ -39,7 +40,7 @@ impl Dispatcher<'_> {
             to.requested_port.unwrap_or(to.port),
             self.egress.rules(&self.local.shared.views.load()),
         );
-        let target = format_authority(&to.host, port);
+        let target = format_host_port(&to.host, port);
         match rules.route_to(dialed, Some(&to.host), port, Some(to), clock::wall()) {
             Err(by) => Err(OutboundError::egress_denied(&target, by)),
             Ok(route) if route.endpoints.is_empty() => {

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use mesh::{
+    input::format_host_port,
     net::listen::reset_on_close,
     route::RouteDecision,
     telemetry::{ConnectionEnd, ConnectionLog},
@@ -23,7 +24,7 @@ use crate::{
         relay::{RelayStream, begin_relay, relay_streams},
     },
     outbound::{
-        egress::connection::{DirectConnection, format_authority},
+        egress::connection::DirectConnection,
         inspector,
         local_reply::{OutboundError, OutboundRequestError},
         policy::retry::RetryState,
@@ -79,7 +80,7 @@ pub(crate) async fn relay_to_backend(
             connect_and_relay(shared, client, &route, log).await
         }
         ConnectionBackend::External(entry, to) => {
-            log.update(|record| record.service = format_authority(&to.host, to.port));
+            log.update(|record| record.service = format_host_port(&to.host, to.port));
             let DirectConnection {
                 io,
                 flow,

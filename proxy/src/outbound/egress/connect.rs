@@ -3,6 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mesh::{
+    input::format_host_port,
     model::{Protocol, View},
     net::dial::{connect_any_address, dial_tcp},
     ops::format_error_chain,
@@ -17,7 +18,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    connection::{DirectConnection, format_authority, new_direct_stream},
+    connection::{DirectConnection, new_direct_stream},
     failures::ConnectFailures,
     gateway::client::connect_through_gateway,
     http2_connections::ClientHttp2Connections,
@@ -293,7 +294,7 @@ async fn connect_endpoint(
     alpn: Protocol,
 ) -> Result<DirectConnection, OutboundError> {
     let failed = |reason| OutboundError::external_failed(target, reason);
-    let authority = format_authority(host, *port);
+    let authority = format_host_port(host, *port);
     let of_rule = route.limits.as_ref().and_then(|it| it.1.pool.as_ref()?.connect_timeout);
     let timeout = of_rule.unwrap_or(CONNECT_TIMEOUT);
     let stream = match filter {

@@ -75,11 +75,3 @@ impl DirectConnection {
         ResponseOutcome::Complete
     }
 }
-
-/// Formats `host:port`, with brackets around an IPv6 address.
-pub(crate) fn format_authority(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
-    }
-}

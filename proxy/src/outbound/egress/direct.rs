@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use mesh::input::format_host_port;
 use tokio::io::AsyncRead;
 
 use super::{
     connect::EgressState,
-    connection::{HttpOrRelayMode, format_authority},
+    connection::HttpOrRelayMode,
     external,
     pods::{self, PodPort},
 };
@@ -32,7 +33,7 @@ impl DirectDestination {
     /// The destination's name and port, for requests that have no Host header.
     pub(crate) fn authority(&self) -> Arc<str> {
         match self {
-            Self::Host(host, port) => format_authority(host, *port).into(),
+            Self::Host(host, port) => format_host_port(host, *port).into(),
             Self::Pod(pod) => pod.authority().into(),
         }
     }

@@ -5,6 +5,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::uri::Authority;
 use mesh::{
+    input::format_host_port,
     model::Protocol,
     route::{ExternalRoute, RouteDecision, RouteTable},
     runtime::clock,
@@ -13,7 +14,7 @@ use tokio::{io::AsyncRead, time::timeout};
 
 use super::{
     connect::{self, EgressState},
-    connection::{DirectConnection, HttpOrRelayMode, format_authority},
+    connection::{DirectConnection, HttpOrRelayMode},
     passthrough::PassthroughPeer,
 };
 use crate::{
@@ -39,7 +40,7 @@ pub(crate) fn route_external_host(
     claimed: Option<&str>,
 ) -> (String, Result<ExternalRoute, OutboundError>) {
     let (view, claimed) = (egress.shared.views.load(), accept_claim(egress, host, claimed));
-    let target = format_authority(claimed.unwrap_or(host).trim_matches(['[', ']']), port);
+    let target = format_host_port(claimed.unwrap_or(host).trim_matches(['[', ']']), port);
     if !egress.shared.may_be_external(host, &view) {
         let refusal = OutboundError::UnknownService(format!("{target} has no workloads, and no rule for this traffic"));
         return (target, Err(refusal));

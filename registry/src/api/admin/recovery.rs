@@ -6,7 +6,7 @@ use proto::admin::v1 as pb;
 
 use super::AdminHandler;
 use crate::{
-    config::check_host_port,
+    config::check_advertised_address,
     error::{RegistryApiError, check_parsed_field},
     node::context::ApiResult,
     store::catalog::{CatalogCommand, CommandRejection, HistoryChange, RestoreStage},
@@ -66,7 +66,7 @@ impl AdminHandler {
     pub(crate) async fn readdress_nodes(&self, request: pb::RaftAddressList) -> ApiResult<pb::RaftAddress> {
         let (replica, mut moves) = (&self.context.replica, Vec::new());
         for pb::RaftAddress { node, address } in request.nodes {
-            check_parsed_field("nodes.address", check_host_port(&address))?;
+            check_parsed_field("nodes.address", check_advertised_address(&address))?;
             let member = replica.nodes().into_iter().find(|it| it.id.0 == node);
             let unknown = || RegistryApiError::NotFound {
                 what: "node",

@@ -2,13 +2,10 @@
 
 use std::io;
 
-use mesh::{model::Protocol, route::EgressGatewayTarget, rules::unreadable::sanitize_reason};
+use mesh::{input::format_host_port, model::Protocol, route::EgressGatewayTarget, rules::unreadable::sanitize_reason};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 
-use crate::outbound::{
-    egress::connection::{DirectStream, format_authority},
-    local_reply::OutboundError,
-};
+use crate::outbound::{egress::connection::DirectStream, local_reply::OutboundError};
 
 const HEAD_BYTES_MAX: u64 = 2048;
 const HEADERS_MAX: usize = 8;
@@ -41,7 +38,7 @@ impl ConnectRequest {
     /// Returns `None` if a name is no valid host. Names come from the application, and must not add headers.
     pub(super) fn encode(&self) -> Option<String> {
         let target = Some(&self.target).filter(|target| is_valid_target(target))?;
-        let authority = format_authority(&target.host, target.port);
+        let authority = format_host_port(&target.host, target.port);
         let alpn = ALPN_NAMES.iter().find(|(alpn, _)| Some(*alpn) == self.tls);
         let headers = [
             Some(format!("host: {authority}\r\n")),

@@ -10,6 +10,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use mesh::{
     identity::SpiffeId,
+    input::format_host_port,
     model::{Protocol, ServiceName},
     route::{EgressAddressFilter, EgressGatewayTarget},
     runtime::clock,
@@ -34,7 +35,7 @@ use crate::{
     outbound::{
         egress::{
             connect::{EgressState, dial_any_endpoint},
-            connection::{DirectConnection, DirectStream, format_authority, new_direct_stream},
+            connection::{DirectConnection, DirectStream, new_direct_stream},
         },
         local_reply::OutboundError,
     },
@@ -84,7 +85,7 @@ impl EgressGatewayService {
         let request = ConnectRequest::parse(&head);
         if let Some(ConnectRequest { target, .. }) = &request {
             client.log.update(|record| {
-                record.service = format_authority(&target.host, target.port);
+                record.service = format_host_port(&target.host, target.port);
                 record.server_name.clone_from(&target.server_name);
             });
         }
@@ -137,7 +138,7 @@ impl EgressGatewayService {
 
     async fn connect(&self, caller: &SpiffeId, request: &ConnectRequest) -> Result<DirectConnection, OutboundError> {
         let (shared, wanted) = (&self.egress.shared, &request.target);
-        let target = format_authority(wanted.server_name.as_ref().unwrap_or(&wanted.host), wanted.port);
+        let target = format_host_port(wanted.server_name.as_ref().unwrap_or(&wanted.host), wanted.port);
         let denied = |by: String| OutboundError::egress_denied(&target, by);
         // EgressPolicies do not cross regions, so nothing is known about a peer's namespace of the same name.
         let is_local = caller.trust_domain() == shared.pool.dialer.identity.trust_domain();
