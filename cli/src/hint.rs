@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+use mesh::input::shell_quote;
+
 use crate::args::{DEFAULT_CREDENTIALS, GlobalOptions};
 
 const PROGRAM: &str = "isthmus ";
@@ -81,15 +83,6 @@ fn targets_current_region(text: &str) -> bool {
         [command, ..] if OFFLINE_COMMANDS.contains(command) => false,
         words => !words.iter().any(names_target),
     }
-}
-
-/// Quotes one word for a POSIX shell, if it needs quotes.
-fn shell_quote(word: &str) -> String {
-    let is_safe = |char: char| char.is_ascii_alphanumeric() || "_-.,:/@".contains(char);
-    if !word.is_empty() && word.chars().all(is_safe) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ pub use log::{LogFormat, LogThrottle, flush_log, init_log};
 #[doc(hidden)]
 pub use retry_save::retry_save;
 
+#[doc(hidden)]
+pub use crate::runtime::metric_header::write_metric_header;
 pub use crate::runtime::metrics::MetricsRegistry;
 
 #[doc(hidden)]

@@ -6,6 +6,7 @@ pub mod clock;
 pub mod executor;
 #[doc(hidden)]
 pub mod handover;
+pub(crate) mod metric_header;
 pub(crate) mod metrics;
 mod process_metrics;
 pub mod queue;

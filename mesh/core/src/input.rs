@@ -95,6 +95,17 @@ pub fn escape_chars(text: &str, is_selected: impl Fn(char) -> bool) -> String {
     escaped
 }
 
+/// Quotes one word for a POSIX shell, if it needs quotes.
+#[doc(hidden)]
+#[must_use]
+pub fn shell_quote(word: &str) -> String {
+    let is_safe = |char: char| char.is_ascii_alphanumeric() || "_-.,:/@".contains(char);
+    if !word.is_empty() && word.chars().all(is_safe) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

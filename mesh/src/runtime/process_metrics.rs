@@ -8,6 +8,8 @@ use rustix::{
     time::{ClockId, clock_gettime},
 };
 
+use super::metric_header::write_metric_header;
+
 /// The unit of the times in `/proc`, which is the same on all supported platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
 /// cgroup v1 shows "no limit" as a number near `i64::MAX`.
@@ -50,8 +52,9 @@ pub(super) fn render_process_metrics(text: &mut String) {
     let mut write = |name: &str, help: &str, value: Option<f64>| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         if let Some(value) = value {
+            write_metric_header(text, name, kind, help);
             // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+            let _ = writeln!(text, "{name} {value}");
         }
     };
     let cpu = clock_gettime(ClockId::ProcessCPUTime);

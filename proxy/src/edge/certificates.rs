@@ -14,6 +14,7 @@ use mesh::{
     edge::{CaCertificates, CertificateRef, ClientValidation, EdgeListener, NamespacedName},
     identity::leaf_expiry,
     model::Timestamp,
+    ops::write_metric_header,
 };
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
@@ -194,7 +195,8 @@ impl CertificateSnapshot {
         }
         for (name, help, series) in [(VALID_METRIC, VALID_HELP, valid), (EXPIRY_METRIC, EXPIRY_HELP, expiry)] {
             if !series.is_empty() {
-                let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{series}");
+                write_metric_header(text, name, "gauge", help);
+                text.push_str(&series);
             }
         }
     }

@@ -13,7 +13,7 @@ use mesh::{
     edge::{EdgeRule, GATEWAY_NAME_LABEL},
     identity::SpiffeId,
     model::{Labels, Namespace, Protocol, View},
-    ops::LogThrottle,
+    ops::{LogThrottle, write_metric_header},
     route::RouteTarget,
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
     traffic::Reason,
@@ -100,8 +100,9 @@ impl EdgeFilter {
             let name = "isthmus_ingress_rate_limit_overflows_total";
             let help = "times that rate limit counters were evicted because the table was full";
             let count = limits.limit_overflow_count();
+            write_metric_header(text, name, "counter", help);
             // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter\n{name} {count}");
+            let _ = writeln!(text, "{name} {count}");
         });
         Self {
             authorizer: InboundAuthorizer::without_policies(

@@ -13,7 +13,7 @@ use std::{
 
 use mesh::{
     model::{Protocol, ServiceName},
-    ops::MetricsRegistry,
+    ops::{MetricsRegistry, write_metric_header},
     rules::telemetry::{IstioMetric, ReporterSide, TelemetrySpec},
     traffic::{Reason, RequestStats, TrafficCallee},
 };
@@ -331,16 +331,15 @@ impl TrafficMetricsTable {
             edges.iter().filter(is_enabled)
         };
         let requests = |metric| showing(metric).filter(|edge| edge.outcomes.iter().next().is_some());
-        let _ = writeln!(
-            text,
-            "# HELP istio_build component and version\n# TYPE istio_build gauge\n\
-             istio_build{{component=\"proxy\",tag=\"{}\"}} 1",
-            env!("CARGO_PKG_VERSION")
-        );
-        text.push_str("# HELP istio_requests_total finished requests\n# TYPE istio_requests_total counter\n");
+
+        let version = env!("CARGO_PKG_VERSION");
+        write_metric_header(text, "istio_build", "gauge", "component and version");
+        let _ = writeln!(text, "istio_build{{component=\"proxy\",tag=\"{version}\"}} 1");
+
+        write_metric_header(text, "istio_requests_total", "counter", "finished requests");
         requests(IstioMetric::Requests).for_each(|edge| edge.render_outcomes(text));
         let mut histogram = |metric, name, help, of: fn(&EdgeMetrics) -> &FixedHistogram| {
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} histogram");
+            write_metric_header(text, name, "histogram", help);
             requests(metric).for_each(|edge| of(edge).render(name, &edge.labels, text));
         };
         let name = "istio_request_duration_milliseconds";
@@ -353,7 +352,7 @@ impl TrafficMetricsTable {
 
         let mut tcp_counter = |metric, name, help, of: fn(&TcpTrafficCounters) -> &AtomicU64| {
             let name = format!("istio_tcp_{name}_total");
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
+            write_metric_header(text, &name, "counter", help);
             for edge in showing(metric).filter(|edge| edge.flow.opened.load(Ordering::Relaxed) > 0) {
                 let count = of(&edge.flow).load(Ordering::Relaxed);
                 // Kiali ignores series without a `response_flags` label, so write `-`.

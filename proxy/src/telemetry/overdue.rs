@@ -9,6 +9,7 @@ use std::{
 
 use mesh::{
     model::ServiceName,
+    ops::write_metric_header,
     traffic::{ResponseStartHistory, TrafficCallee, WaitingRequests},
 };
 use parking_lot::Mutex;
@@ -136,8 +137,7 @@ pub(crate) fn render_service_gauges<const N: usize>(
     text: &mut String,
 ) {
     for (at, (name, help)) in gauges.into_iter().enumerate() {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+        write_metric_header(text, name, "gauge", help);
         for (service, counts) in totals {
             let _ = writeln!(text, "{name}{{service=\"{service}\"}} {}", counts[at]);
         }

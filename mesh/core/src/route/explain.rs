@@ -155,17 +155,7 @@ pub fn explain_rule<E: HealthObservations>(
         let Some(part) = service_with_subset_endpoints(view, target, &source.client) else {
             continue;
         };
-        let query = RouteQuery {
-            view,
-            entry: &part,
-            port: target.port,
-            subset: target.subset.as_deref(),
-            routed_from: target.routed_from.as_ref(),
-            region: target.region.as_ref(),
-            source,
-            prefer,
-            now,
-        };
+        let query = RouteQuery::for_target(view, &part, target, source, prefer, now);
         let to = backend.to.to_string();
         let verdict = explanation.add_with_fallbacks(&query, target, &to, share, &evidence);
         verdicts.push(format!("{to}: {verdict}"));

@@ -5,6 +5,7 @@ mod drills;
 mod eligibility;
 mod fronted;
 mod groups;
+mod query;
 mod reasons;
 mod sessions;
 mod settings;

@@ -321,17 +321,7 @@ impl RouteBuilder {
         target: &'a RouteTarget,
         source: &'a RouteSource,
     ) -> RouteQuery<'a> {
-        RouteQuery {
-            view,
-            entry,
-            port: target.port,
-            subset: target.subset.as_deref(),
-            routed_from: target.routed_from.as_ref(),
-            region: target.region.as_ref(),
-            source,
-            prefer: &self.failover,
-            now: clock::wall(),
-        }
+        RouteQuery::for_target(view, entry, target, source, &self.failover, clock::wall())
     }
 
     /// Returns a function that turns an endpoint chosen by route planning into a `RouteEndpoint`, with its cached

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use http::HeaderMap;
 use mesh::{
     identity::{SpiffeId, TrustDomain},
+    input::shell_quote,
     model::{Endpoint, RegionId, View},
     route::{RouteTarget, SampleRequest},
     rules::access::{
@@ -172,14 +173,6 @@ fn format_other_region_hint(
     let flags: String = flags.map(format_flag).collect();
     let destination = &request.destination;
     format!("only {region} has this information: isthmus --in {region} why {from} {destination}{flags}")
-}
-
-fn shell_quote(value: &str) -> String {
-    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"/:.-_".contains(&byte);
-    if value.bytes().all(is_safe) {
-        return value.to_owned();
-    }
-    format!("'{}'", value.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

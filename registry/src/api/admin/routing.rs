@@ -98,7 +98,7 @@ impl AdminHandler {
             let (shown, others) = split_by_visibility(origin, own, &entry);
             (entry, hidden) = (Arc::new(shown), others);
         }
-        let query = build_route_query(&view, &entry, &target, &source);
+        let query = RouteQuery::for_target(&view, &entry, &target, &source, &[], clock::wall());
         let evidence = |target: &route::RouteTarget| ejected.for_route(&view, &source, target);
         let explanation = route::explain_routing(&query, &target, &question.routing_attributes(), None, evidence);
         let hidden = hidden.iter().map(|(endpoint, reason)| pb::Candidate {
@@ -326,25 +326,6 @@ fn source_from_locality(state: &CatalogState, locality: Locality) -> RouteSource
     }
 }
 
-fn build_route_query<'a>(
-    view: &'a View,
-    entry: &'a mesh::model::ServiceEntry,
-    target: &'a route::RouteTarget,
-    source: &'a RouteSource,
-) -> RouteQuery<'a> {
-    RouteQuery {
-        view,
-        entry,
-        port: target.port,
-        subset: target.subset.as_deref(),
-        routed_from: target.routed_from.as_ref(),
-        region: target.region.as_ref(),
-        source,
-        prefer: &[],
-        now: clock::wall(),
-    }
-}
-
 fn endpoints_by_preference(
     view: &View,
     target: &route::RouteTarget,
@@ -353,7 +334,8 @@ fn endpoints_by_preference(
     let Some((_, entry)) = view.service(&target.service) else {
         return Vec::new();
     };
-    let plan = route::build_plan(&build_route_query(view, entry, target, source), &NoObservations);
+    let query = RouteQuery::for_target(view, entry, target, source, &[], clock::wall());
+    let plan = route::build_plan(&query, &NoObservations);
     plan.candidates().map(|it| (&*it.endpoint).into()).collect()
 }
 

@@ -2,7 +2,11 @@
 
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
-use mesh::{health::is_dormant, ops::MetricsRegistry, runtime::clock};
+use mesh::{
+    health::is_dormant,
+    ops::{MetricsRegistry, write_metric_header},
+    runtime::clock,
+};
 use parking_lot::Mutex;
 use proto::admin::v1 as pb;
 
@@ -63,8 +67,7 @@ fn render_metrics(services: &[pb::ServiceHealth]) -> String {
             true,
         ),
     ] {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+        write_metric_header(text, name, "gauge", help);
         let problems = services
             .iter()
             .filter(|service| !is_dormant(service))
