@@ -19,6 +19,7 @@ use mesh::{
         grpc::{self, ChannelTimeouts, ClientCredentials},
         nodes,
     },
+    phrases::WRONG_CA,
 };
 use proto::admin::v1::{CreateTokenRequest, NODES, ReadOptions, admin_client::AdminClient};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
@@ -156,7 +157,7 @@ fn is_transport_error(status: &Status) -> bool {
 
 fn build_unreachable_error(addresses: &str, error: anyhow::Error) -> CliError {
     // A gRPC status keeps only the text of a handshake error.
-    let hint = if format!("{error:#}").contains("not signed by a CA") {
+    let hint = if format!("{error:#}").contains(WRONG_CA) {
         "if the region's root was rotated, replace bundle.pem in your credentials with that of <data_dir>/operator"
     } else {
         "start it with `isthmus up --region REGION` or `isthmus registry --config FILE`, or \

@@ -17,6 +17,8 @@ pub mod subscribe;
 #[doc(hidden)]
 pub mod telemetry;
 
+#[doc(hidden)]
+pub use mesh_core::phrases;
 pub use mesh_core::{edge, health, limits, quota, route, traffic, yaml};
 
 pub mod model {

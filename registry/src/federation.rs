@@ -35,6 +35,7 @@ use mesh::{
     model::{RegionId, RegionStatus},
     net::grpc::{GrpcCaller, MESSAGE_BYTES_MAX},
     ops::MetricsRegistry,
+    phrases::LINK_CUT,
     runtime::{ExitPolicy, TaskSupervisor, WallClock},
 };
 use proto::federation::v1::{PeerMessage, federation_server::FederationServer, peer_message::Kind};
@@ -116,7 +117,7 @@ impl FederationContext {
     fn describe_link_cut(&self, origin: &RegionId, peer: &RegionId) -> Option<String> {
         let state = self.hub.state();
         let drill = state.find_link_cut(origin, peer, self.clock.wall())?;
-        Some(format!("link cut by drill {drill} of region {origin}"))
+        Some(format!("{LINK_CUT} {drill} of region {origin}"))
     }
 }
 

@@ -12,6 +12,8 @@ pub mod input;
 pub mod limits;
 pub mod model;
 mod names;
+#[doc(hidden)]
+pub mod phrases;
 pub mod quota;
 pub mod route;
 pub mod rules;

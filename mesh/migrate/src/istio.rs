@@ -3,6 +3,7 @@
 mod providers;
 
 use mesh_core::{
+    phrases::ONLY_FOR_ENVOY,
     rules::{FindingSeverity, join_field_path, parse_object},
     yaml::read_documents,
 };
@@ -129,7 +130,7 @@ fn report_object(input: &Input<'_>, source: &Source, output: &mut Output) {
     }
     for finding in parse_object(&object).1 {
         // `lint` only warns about a filter without effect, but it may be what protects a workload.
-        let is_lost = source.kind() == "EnvoyFilter" && finding.text.contains("does not use Envoy");
+        let is_lost = source.kind() == "EnvoyFilter" && finding.text.contains(ONLY_FOR_ENVOY);
         let is_error = is_lost || finding.verdict == FindingSeverity::Refused;
         if !finding.path.starts_with("spec.meshConfig") {
             source.record(

@@ -14,7 +14,7 @@ use thiserror::Error;
 use x509_parser::{certificate::X509Certificate, error::X509Error, extensions::GeneralName};
 
 use super::{RevocationId, RevocationSet, SpiffeId, SpiffeIdError, TrustBundle, TrustDomain, crypto::crypto_provider};
-use crate::model::Timestamp;
+use crate::{model::Timestamp, phrases::WRONG_CA};
 
 /// The peer's role in the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,7 +72,7 @@ pub enum CertVerifyError {
     #[error("{} of trust domain {} is revoked", .0.subject(), .0.trust_domain())]
     RevokedIdentity(RevocationId),
     /// The issuer is not in the trust domain's bundle.
-    #[error("certificate of {0} is not signed by a CA of its own trust domain")]
+    #[error("certificate of {0} is {phrase} of its own trust domain", phrase = WRONG_CA)]
     WrongCa(SpiffeId),
     #[error("certificate of {0} has expired")]
     Expired(SpiffeId),

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     model::{ClusterId, Endpoint, EndpointId, EndpointState, Protocol, RegionId, ServiceName, Timestamp, Zone},
+    phrases::FALLBACK_SERVES,
     rules::{RequestAttributes, RouteBackend},
     view::{ServiceEntry, View},
 };
@@ -258,10 +259,7 @@ impl RuleExplanation {
                 let verdict = self.add_destination(&other, fallback, &name, share, &evidence(fallback));
                 self.add_destination(query, target, to, 0.0, &evidence(target));
                 self.level = level;
-                return format!(
-                    "{} is down, so its fallback {name} serves: {verdict}",
-                    target.describe()
-                );
+                return format!("{} {FALLBACK_SERVES} {name} serves: {verdict}", target.describe());
             } else {
                 notes += &format!("; its fallback {name} is ready");
             }

@@ -1,5 +1,6 @@
 //! Checks peer regions: trust bundles, links and replica consistency. Deterministic, no I/O.
 
+use mesh::phrases::LINK_CUT;
 use proto::admin::v1::Peer;
 
 use super::{DiagnosisContext, DoctorCheckFindings, format_duration_ms, format_node_ids};
@@ -86,7 +87,7 @@ pub(super) fn check_peer_links(case: &DiagnosisContext<'_>, findings: &mut Docto
         let (region, error) = (&peer.region, &peer.last_error);
         let colon = if error.is_empty() { "" } else { ": " };
         let seen = format!("region {region} {age}{colon}{error}");
-        if error.contains("link cut by drill") {
+        if error.contains(LINK_CUT) {
             findings.add_warning("peer-link-down", &seen, "wait until the drill ends; isthmus drill list");
         } else {
             let next = format!("run isthmus doctor in {region} too; the addresses are in isthmus peer list");

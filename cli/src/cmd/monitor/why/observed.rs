@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use mesh::model::ServiceName;
+use mesh::{model::ServiceName, phrases::FALLBACK_SERVES};
 use proto::admin::v1::{RegionHealth, ServiceHealth, WhyReply};
 
 use crate::{
@@ -36,7 +36,7 @@ pub(super) fn render_observed_traffic(services: &[ServiceHealth], verdict: &str)
     }
     // A healthy fallback must not hide the outage. The reply has no field for it.
     let clauses = verdict.lines().flat_map(|line| line.split(": "));
-    let outages = clauses.filter(|it| it.contains(" is down, so its fallback "));
+    let outages = clauses.filter(|it| it.contains(FALLBACK_SERVES));
     let lines = outages
         .map(|it| format!("! {it}"))
         .chain(services.iter().map(describe_traffic));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::{
     model::RegionId,
+    phrases::ONLY_FOR_ENVOY,
     rules::{
         Spec, SpecField,
         access::{PolicyTarget, RateLimitFilter, envoy},
@@ -87,9 +88,7 @@ fn warn_unsupported_patch(patch: &SpecField<'_>) {
     }
     let instead = instead.map_or("there is no equivalent", |(_, instead)| *instead);
     let name = name.unwrap_or("what it changes");
-    patch.warn(format!(
-        "has no effect: isthmus does not use Envoy; for {name}, {instead}"
-    ));
+    patch.warn(format!("{ONLY_FOR_ENVOY}; for {name}, {instead}"));
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 //! entries. Deterministic, no I/O.
 
 use super::descriptor::DescriptorNode;
-use crate::rules::{
-    SpecField, StringMatcher,
-    access::{LimitDescriptor, limit::DescriptorKey},
+use crate::{
+    phrases::ONLY_FOR_ENVOY,
+    rules::{
+        SpecField, StringMatcher,
+        access::{LimitDescriptor, limit::DescriptorKey},
+    },
 };
-
-pub(super) const ONLY_FOR_ENVOY: &str = "has no effect: isthmus does not use Envoy";
 
 /// One `rate_limits` item: the actions that build a descriptor, and the requests that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 
-use super::{
-    LocalRateLimit, RateLimitFilter, RateLimitPatches,
-    action::{self, ONLY_FOR_ENVOY},
-    descriptor::DescriptorNode,
-};
-use crate::rules::{
-    SpecField,
-    access::{DescriptorLimit, TokenBucketSpec, limit::DescriptorKey},
+use super::{LocalRateLimit, RateLimitFilter, RateLimitPatches, action, descriptor::DescriptorNode};
+use crate::{
+    phrases::ONLY_FOR_ENVOY,
+    rules::{
+        SpecField,
+        access::{DescriptorLimit, TokenBucketSpec, limit::DescriptorKey},
+    },
 };
 
 const LOCAL_RATE_LIMIT_FILTER: &str = "envoy.filters.http.local_ratelimit";
