@@ -16,6 +16,7 @@ use crate::store::catalog::CatalogState;
 /// A refused process exits, and its supervisor may give up on it overnight.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 const MACHINES_MAX: usize = 256;
+const FINDING: &str = "machine-locked-out";
 
 /// An identity with its workload ID.
 type MachineKey = (SpiffeId, Option<Arc<str>>);
@@ -70,7 +71,7 @@ impl LockoutTable {
                 .map_or_else(|| "a gateway".to_owned(), |name| format!("workload {name}"));
             let command = format!("isthmus token --namespace {namespace} --service-account {account}");
             Some(NodeFinding {
-                name: "machine-locked-out".to_owned(),
+                name: FINDING.to_owned(),
                 is_fault: false,
                 seen: format!("{machine} at {from} cannot rejoin: {cause}"),
                 next: format!(
@@ -84,10 +85,38 @@ impl LockoutTable {
             WorkloadId::parse(name)
                 .is_ok_and(|id| state.workload(&id).is_some_and(|it| !it.unverified && it.epoch > since))
         };
+        let overflow = (machines.len() >= MACHINES_MAX).then(|| NodeFinding {
+            name: FINDING.to_owned(),
+            is_fault: false,
+            seen: format!("more machines may be locked out: this node tracks only {MACHINES_MAX}"),
+            next: "check the logs of the proxies and gateways that are missing".to_owned(),
+        });
         machines
             .iter()
             .filter(|((_, name), _)| !name.as_deref().is_some_and(is_running))
             .filter_map(describe)
+            .chain(overflow)
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::catalog::testing::TestCatalog;
+
+    #[test]
+    fn full_table_is_reported() {
+        let (table, catalog) = (LockoutTable::default(), TestCatalog::new("eu"));
+        let id = SpiffeId::parse("spiffe://eu/ns/shop/sa/pay").unwrap();
+        for count in 1..MACHINES_MAX + 3 {
+            let machine = (id.clone(), Some(Arc::from(format!("pay-{count}"))));
+            table.record(&catalog.state, machine, "10.0.0.1", "expired".to_owned());
+
+            let findings = table.list(&catalog.state);
+            let is_reported = findings.iter().any(|it| it.seen.starts_with("more machines"));
+            assert_eq!(is_reported, count >= MACHINES_MAX);
+            assert!(findings.len() <= MACHINES_MAX + 1);
+        }
     }
 }

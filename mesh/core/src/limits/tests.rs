@@ -3,7 +3,7 @@ use std::{fs, path::Path};
 use super::*;
 
 /// Limits that are private constants in other files, as (name on the reference page, file, constant).
-const CONSTANTS: [(&str, &str, &str); 29] = [
+const CONSTANTS: [(&str, &str, &str); 36] = [
     ("name-length", "mesh/core/src/names/id.rs", "LABEL_BYTES_MAX"),
     (
         "regex-length",
@@ -100,6 +100,33 @@ const CONSTANTS: [(&str, &str, &str); 29] = [
         "registry/src/measurements/drill_traffic.rs",
         "DRILLS_PER_ORIGIN_MAX",
     ),
+    (
+        "locked-out-machines",
+        "registry/src/measurements/lockouts.rs",
+        "MACHINES_MAX",
+    ),
+    (
+        "lost-clients",
+        "registry/src/registration/lost_clients.rs",
+        "CLIENTS_MAX",
+    ),
+    ("registry-copies", "registry/src/node/history/findings.rs", "COPIES_MAX"),
+    (
+        "unreadable-reports",
+        "registry/src/measurements/traffic/unreadable.rs",
+        "PROXIES_MAX",
+    ),
+    (
+        "endpoint-conditions",
+        "registry/src/measurements/traffic/recent.rs",
+        "CONDITIONS_MAX",
+    ),
+    (
+        "health-incidents",
+        "registry/src/operations/health/transitions.rs",
+        "INCIDENTS_MAX",
+    ),
+    ("outcome-pools", "registry/src/store/transient/outcomes.rs", "POOLS_MAX"),
     ("admin-request-size", "mesh/src/net/grpc.rs", "MESSAGE_BYTES_MAX"),
 ];
 
