@@ -33,7 +33,7 @@ use crate::inject::InjectionConfig;
 
 /// Maximum open connections; an API server needs only one. Clients are unauthenticated, so at the limit the oldest
 /// connection is evicted.
-const CONNECTIONS_MAX: usize = 256;
+pub(super) const CONNECTIONS_MAX: usize = 256;
 const UNAUTHENTICATED_LIMITS: HandshakeLimits = HandshakeLimits {
     total_max: CONNECTIONS_MAX / 4,
     source_max: CONNECTIONS_MAX / 8,
@@ -90,10 +90,10 @@ struct WebhookServer {
 impl WebhookServer {
     async fn serve_connection(self: Arc<Self>, accepted: AcceptedConnection) {
         let AcceptedConnection { stream, peer, mut slot } = accepted;
-        let tls = match tokio::time::timeout(IO_TIMEOUT, self.tls.accept(stream)).await {
-            Ok(Ok(tls)) => tls,
-            Ok(Err(error)) => return warn!(%peer, %error, "TLS handshake failed; check caBundle of the webhook"),
-            Err(_) => return debug!(%peer, "TLS handshake timed out"),
+        let tls = match slot.run_handshake(IO_TIMEOUT, Box::pin(self.tls.accept(stream))).await {
+            Some(Ok(tls)) => tls,
+            Some(Err(error)) => return warn!(%peer, %error, "TLS handshake failed; check caBundle of the webhook"),
+            None => return debug!(%peer, "TLS handshake timed out or was evicted"),
         };
         let (tasks, stop) = (self.tasks.clone(), self.tasks.shutdown().clone());
         let opened = clock::now();

@@ -184,6 +184,13 @@ async fn serves_reviews_over_http1_and_http2() {
         roots: Arc::new(roots),
     };
 
+    // Connections that never start a handshake do not fill the listener.
+    let mut silent = Vec::new();
+    for _ in 0..super::server::CONNECTIONS_MAX {
+        silent.push(TcpStream::connect(address).await.unwrap());
+        tokio::task::yield_now().await;
+    }
+
     let body = build_admission_review(build_test_pod()).to_string().into_bytes();
     for alpn in ["h2", "http/1.1"] {
         let (status, answer) = caller.send(alpn, Method::POST, body.clone()).await;
@@ -195,6 +202,7 @@ async fn serves_reviews_over_http1_and_http2() {
         assert_eq!(status, StatusCode::BAD_REQUEST);
         assert_eq!(answer, "the body is not an AdmissionReview of admission.k8s.io/v1");
     }
+    drop(silent);
     let (status, _) = caller.send("http/1.1", Method::GET, Vec::new()).await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     let (status, _) = caller.send("h2", Method::POST, vec![b' '; (7 << 20) + 1]).await;

@@ -99,11 +99,11 @@ async fn serve_connection(accepted: AcceptedConnection, tls: Option<TlsAcceptor>
     let stream = match tls {
         None => Either::Left(stream),
         Some(tls) => tokio::select! {
-            handshake = Box::pin(tls.accept(stream)) => match handshake {
-                Ok(stream) => Either::Right(Box::new(stream)),
-                Err(error) => return debug!(target: LOG_TARGET, %peer, %error, "TLS handshake failed"),
+            handshake = slot.run_handshake(HEADER_READ_TIMEOUT, Box::pin(tls.accept(stream))) => match handshake {
+                Some(Ok(stream)) => Either::Right(Box::new(stream)),
+                Some(Err(error)) => return debug!(target: LOG_TARGET, %peer, %error, "TLS handshake failed"),
+                None => return,
             },
-            _ = tokio::time::timeout(HEADER_READ_TIMEOUT, slot.evicted()) => return,
             () = stop.triggered() => return,
         },
     };

@@ -144,6 +144,15 @@ impl ConnectionSlot {
             None => std::future::pending().await,
         }
     }
+
+    /// Runs a handshake. Returns `None` if it times out or the connection is evicted; the caller should then close it.
+    #[doc(hidden)]
+    pub async fn run_handshake<F: Future>(&mut self, timeout: Duration, handshake: F) -> Option<F::Output> {
+        tokio::select! {
+            output = handshake => Some(output),
+            _ = tokio::time::timeout(timeout, self.evicted()) => None,
+        }
+    }
 }
 
 impl Drop for ConnectionSlot {
