@@ -198,6 +198,25 @@ fn pure_modules_use_no_io_clock_or_randomness() {
 }
 
 #[test]
+fn invariants_name_tests_that_exist() {
+    let read = |path: &str| fs::read_to_string(find_workspace_root().join(path)).expect(path);
+    let page = read("ARCHITECTURE.md");
+    let section = page.split("\n## ").find(|it| it.starts_with("Invariants")).unwrap();
+
+    let links = section
+        .split("[`")
+        .filter_map(|rest| rest.split_once(')')?.0.split_once("`]("));
+    let tests: Vec<_> = links.collect();
+    assert!(!tests.is_empty());
+    for (test, file) in tests {
+        assert!(
+            read(file).contains(&format!(" {test}(")),
+            "ARCHITECTURE.md names {test}, which is not in {file}"
+        );
+    }
+}
+
+#[test]
 fn relative_links_in_documents_exist() {
     let mut dead = Vec::new();
     for (name, text) in read_source_files(".md") {
