@@ -1,6 +1,7 @@
 //! Arguments of `isthmus what-if`.
 
 use clap::{Args, ValueEnum};
+use mesh::model::Zone;
 use proto::admin::v1::EndpointScope;
 
 #[derive(Debug, Args)]
@@ -44,7 +45,7 @@ impl From<ScopeArgs> for EndpointScope {
         Self {
             region: args.region,
             cluster: args.cluster.unwrap_or_default(),
-            zone: args.zone.unwrap_or_default(),
+            zone: Zone::normalize(&args.zone.unwrap_or_default()),
             service: args.service.unwrap_or_default(),
         }
     }

@@ -175,7 +175,9 @@ fn validate_name_option(example: &str, key: &str, value: &str) -> CliResult {
         let text = format!("this daemon has no setting {key}; omit --{key}");
         return Err(CliError::usage(text));
     }
-    if mesh::model::RegionId::parse(value).is_err() {
+    if key == "zone" {
+        mesh::model::Zone::parse(value).map_err(|error| CliError::usage(format!("--{error}")))?;
+    } else if mesh::model::RegionId::parse(value).is_err() {
         let text = format!("--{key} {value:?} is not a name: use 1 to 63 lower-case letters, digits and inner '-'");
         return Err(CliError::usage(text));
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
+use mesh::model::Zone;
 use proto::admin::v1::{EndpointScope, PredictedLoad, Prediction, ServicePrediction, WhatIfRequest};
 use serde::Deserialize;
 
@@ -39,7 +40,7 @@ impl ScopeFields {
         EndpointScope {
             region: non_empty_or(self.region.trim(), default_region).to_owned(),
             cluster: self.cluster.trim().to_owned(),
-            zone: self.zone.trim().to_owned(),
+            zone: Zone::normalize(self.zone.trim()),
             service: self.service.trim().to_owned(),
         }
     }

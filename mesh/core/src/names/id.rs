@@ -74,6 +74,26 @@ fn check_subdomain(text: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
+/// The value of a Kubernetes label, unless it is empty.
+fn check_label_value(text: &str) -> Result<(), &'static str> {
+    let is_separator = |char| matches!(char, '-' | '_' | '.');
+    let is_valid = (1..=LABEL_BYTES_MAX).contains(&text.len())
+        && text
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || is_separator(char))
+        && text.trim_matches(is_separator) == text;
+    let problem = "is not 1 to 63 letters, digits, '-', '_' and '.', with a letter or digit at both ends";
+    is_valid.then_some(()).ok_or(problem)
+}
+
+/// `text` itself if it is a label, or else its start in lower case and a hash. It is stored, so it must not change.
+fn convert_to_label(text: &str) -> std::sync::Arc<str> {
+    match check_label(text) {
+        Ok(()) => text.into(),
+        Err(_) => derive_label(&text.to_ascii_lowercase(), text),
+    }
+}
+
 /// Makes a label from as much of `name` as fits, and a hash of `unique`.
 fn derive_label(name: &str, unique: &str) -> std::sync::Arc<str> {
     let digest = Sha256::digest(unique);
@@ -93,10 +113,10 @@ macro_rules! label {
             $(#[$doc])*
             ///
             /// An RFC 1123 label: 1 to 63 lower-case letters, digits and inner hyphens.
-            $name, $what, check_label
+            $name, $what, check_label, Into::into
         );
     };
-    ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident) => {
+    ($(#[$doc:meta])* $name:ident, $what:literal, $check:ident, $convert:expr) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(std::sync::Arc<str>);
@@ -105,7 +125,7 @@ macro_rules! label {
             /// Parses `text`, which must have the form that the type describes.
             pub fn parse(text: &str) -> Result<Self, IdError> {
                 $check(text).map_err(|fault| IdError::new($what, text, fault))?;
-                Ok(Self(text.into()))
+                Ok(Self($convert(text)))
             }
 
             #[must_use]
@@ -133,7 +153,10 @@ label!(
 );
 label!(
     /// A failure domain inside a region.
-    Zone, "zone"
+    ///
+    /// Parses from any value of a Kubernetes label. Releases before 0.5.0 decode only RFC 1123 labels, so any other
+    /// value becomes one, with a hash that keeps `A_1` and `a.1` apart. Parsing the result again does not change it.
+    Zone, "zone", check_label_value, convert_to_label
 );
 label!(
     /// A namespace, the unit that a tenant owns.
@@ -143,7 +166,7 @@ label!(
     /// The account that a workload runs as. Together with the namespace, it forms the workload's identity.
     ///
     /// As in Kubernetes: 1 to 253 lower-case letters, digits, and inner hyphens and dots.
-    ServiceAccount, "service account", check_subdomain
+    ServiceAccount, "service account", check_subdomain, Into::into
 );
 label!(
     /// A tenant, which owns namespaces and has a quota.
@@ -167,6 +190,15 @@ label!(
     OverrideId, "drill id"
 );
 
+impl Zone {
+    /// The name that endpoints in the zone `text` have. Invalid text is returned as it is, and matches no zone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn normalize(text: &str) -> String {
+        Self::parse(text).map_or_else(|_| text.to_owned(), String::from)
+    }
+}
+
 impl WorkloadId {
     /// Derives a pod's workload ID: its name, truncated to fit, plus a hash that distinguishes it across namespaces and
     /// clusters.
@@ -188,10 +220,7 @@ impl ServiceAccount {
     #[doc(hidden)]
     #[must_use]
     pub fn to_label(&self) -> Self {
-        match self.is_label() {
-            true => self.clone(),
-            false => Self(derive_label(&self.0, &self.0)),
-        }
+        Self(convert_to_label(&self.0))
     }
 }
 
@@ -432,6 +461,20 @@ mod tests {
             let mut prefix = format!("{owner}-7d4b8c9f5d-");
             prefix.truncate(58);
             assert_eq!(infer_pod_owner(&format!("{prefix}x2k4p")), Some(owner.as_str()));
+        }
+    }
+
+    #[test]
+    fn zone_names_are_stable() {
+        for (text, name) in [
+            ("eu-west-1a", "eu-west-1a"),
+            ("US-ASHBURN-AD-1", "us-ashburn-ad-1-2945f549569ee777"),
+            ("dc1_rack.2", "dc1-rack-2-35cd2b9ae5a5499d"),
+        ] {
+            assert_eq!(Zone::parse(text).unwrap().as_str(), name);
+        }
+        for bad in ["", "a b", "a/b", "*", "_a", "a.", "zürich", &"A".repeat(64)] {
+            assert!(Zone::parse(bad).is_err(), "{bad:?}");
         }
     }
 }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use crate::{
-    model::{ClusterId, Labels, Locality, Namespace, place::place_labels},
+    model::{
+        ClusterId, Labels, Locality, Namespace,
+        place::{is_label_match, place_labels},
+    },
     rules::{DestinationRuleSpec, MatchScope, gateway::NamespacedName},
 };
 
@@ -37,12 +40,21 @@ impl ClientAttributes {
         }
     }
 
+    fn has_source_labels(&self, scope: &MatchScope) -> bool {
+        let mut labels = scope.labels.iter();
+        labels.all(|(key, wanted)| {
+            self.labels
+                .get(key)
+                .is_some_and(|actual| is_label_match(key, actual, wanted))
+        })
+    }
+
     /// Whether a match with this scope applies to the client's traffic to `port`.
     pub(super) fn matches_scope(&self, scope: &MatchScope, port: u16) -> bool {
         // Port 0 marks a match that never applies.
         scope.port.is_none_or(|named| named == port && named != 0)
             && (scope.namespace.is_none() || scope.namespace == self.namespace)
-            && self.labels.has_all(&scope.labels)
+            && self.has_source_labels(scope)
     }
 
     /// Whether a match with this scope applies to an ingress, on `port` of an Istio Gateway.
@@ -56,7 +68,7 @@ impl ClientAttributes {
                 .is_none_or(|named| named == port)
             && scope.addresses.is_empty()
             && (scope.namespace.is_none() || scope.namespace == self.namespace)
-            && self.labels.has_all(&scope.labels)
+            && self.has_source_labels(scope)
     }
 
     /// Whether a DestinationRule of `namespace` is exported to this client and selects it.

@@ -132,6 +132,8 @@ impl<'a> FailoverPolicies<'a> {
 #[cfg(test)]
 pub(super) mod fixture;
 #[cfg(test)]
+mod kubernetes_names;
+#[cfg(test)]
 mod properties;
 #[cfg(test)]
 mod tests;

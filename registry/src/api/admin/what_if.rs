@@ -1,5 +1,6 @@
 //! Admin calls that predict the effect of a failure or a drill.
 
+use mesh::model::Zone;
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
@@ -10,7 +11,10 @@ use crate::{
 };
 
 impl AdminHandler {
-    pub(crate) async fn what_if(&self, request: pb::WhatIfRequest) -> ApiResult<pb::Prediction> {
+    pub(crate) async fn what_if(&self, mut request: pb::WhatIfRequest) -> ApiResult<pb::Prediction> {
+        if let Some(scope) = &mut request.scope {
+            scope.zone = Zone::normalize(&scope.zone);
+        }
         let (region, service) = what_if::validate_request(&request)?;
         let state = self.read_local().await?.state;
         if region != self.context.config.region {

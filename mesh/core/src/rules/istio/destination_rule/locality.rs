@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use crate::{
-    model::RegionId,
+    model::{RegionId, Zone},
     rules::{
         LocalityLbSettings, LocalityPattern, LocalityWeights, PriorityCriterion, PriorityKey, SpecField,
         TrafficDistribution,
@@ -91,7 +91,7 @@ fn read_pattern(text: &str, field: &SpecField<'_>) -> Option<LocalityPattern> {
     }
     Some(LocalityPattern {
         region: part(0),
-        zone: part(1),
+        zone: part(1).map(|zone| Zone::normalize(&zone).into()),
     })
 }
 
@@ -133,7 +133,10 @@ fn read_criterion(item: &Value) -> Result<PriorityCriterion, &'static str> {
         "kubernetes.io/hostname" => return Err("the node of an endpoint is not known"),
         label => PriorityKey::Label(label.into()),
     };
-    let value = value.map(Box::from);
+    let value = value.map(|value| match key {
+        PriorityKey::Zone => Zone::normalize(value).into_boxed_str(),
+        _ => value.into(),
+    });
     Ok(PriorityCriterion { key, value })
 }
 
