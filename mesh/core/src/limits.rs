@@ -3,7 +3,7 @@
 
 use thiserror::Error;
 
-use crate::model::{BODY_BYTES_MAX, LEGACY_PORTS_MAX, PORTS_MAX};
+use crate::model::{BODY_BYTES_MAX, FOREIGN_ROOTS_MAX, LEGACY_PORTS_MAX, PORTS_MAX};
 
 #[doc(hidden)]
 pub use crate::compat::limits::*;
@@ -51,6 +51,18 @@ pub const PEERS: NamedLimit = NamedLimit::new("peers", 255, "peers", "remove a p
 /// Maximum foreign trust domains per region. Every proxy holds their bundles.
 pub const FOREIGN_TRUST_DOMAINS: NamedLimit =
     NamedLimit::new("foreign-trust-domains", 32, "trust domains", "remove one first");
+/// Maximum roots of a foreign trust domain.
+#[doc(hidden)]
+pub const FOREIGN_ROOTS: NamedLimit = NamedLimit::new(
+    "foreign-roots",
+    FOREIGN_ROOTS_MAX,
+    "roots",
+    "publish fewer root certificates",
+);
+/// Maximum size of a foreign trust domain's bundle document, which also has JWT keys and expired roots.
+#[doc(hidden)]
+pub const FOREIGN_BUNDLE_SIZE: NamedLimit =
+    NamedLimit::new("foreign-bundle-size", 1 << 20, "bytes", "publish fewer keys");
 /// Maximum size of one region's root certificates. Every issued certificate is sent with the roots of all regions.
 pub const TRUST_BUNDLE_SIZE: NamedLimit =
     NamedLimit::new("trust-bundle-size", 128 << 10, "bytes", "use fewer root certificates");

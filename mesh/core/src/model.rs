@@ -30,7 +30,8 @@ pub use endpoint::{
     Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, PUBLIC_TARGET_LABEL, READINESS_LABEL,
 };
 pub use export::{Export, ExportAudience, ImportPolicy};
-pub use foreign_domain::ForeignTrustDomain;
+pub(crate) use foreign_domain::FOREIGN_ROOTS_MAX;
+pub use foreign_domain::{ForeignTrustDomain, REGION_ROOTS_MAX};
 pub use label_limit::{LABELS_MAX, fit_labels};
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, ConfigObject, ObjectId};

@@ -43,7 +43,7 @@ use self::{
 use super::send_limit::LargeResponseLimiter;
 use crate::store::{
     catalog::CatalogState,
-    legacy::ClientVersion,
+    legacy::{ClientVersion, roots::has_root_limit},
     raft::RaftReplica,
     watch::{WatchHub, WatchScope, WatchSubscriber, gate},
 };
@@ -207,6 +207,7 @@ impl WatchService {
             ticket,
             role,
             release,
+            has_root_limit: has_root_limit(&start.version),
             sequence,
             progress: self.readers.register(hangup),
             first_update_permit: FirstUpdatePermit::new(send_permits),

@@ -3,6 +3,7 @@
 pub(crate) mod egress;
 pub(crate) mod objects;
 pub(crate) mod proxy_counts;
+pub(crate) mod roots;
 pub(crate) mod updates;
 
 /// Whether this object must be rewritten for proxies of 0.2.0, which only current nodes can do.

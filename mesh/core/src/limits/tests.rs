@@ -176,6 +176,8 @@ fn reference_page_agrees_with_the_constants() {
         REGION_DIRECT_ENDPOINTS,
         PEERS,
         FOREIGN_TRUST_DOMAINS,
+        FOREIGN_ROOTS,
+        FOREIGN_BUNDLE_SIZE,
         TRUST_BUNDLE_SIZE,
         OIDC_CLAIMS,
         OIDC_FIELD_SIZE,

@@ -16,11 +16,11 @@ pub use self::error::WireError;
 use self::error::{check_max_len, map_field_error, parse_repeated_field};
 use super::{
     CatalogResource, Cursor, Endpoint, EndpointState, EndpointTransport, ExportAudience, Gateway, Incarnation,
-    LABELS_MAX, Locality, PORTS_MAX, Port, ResourceKey, Revision, Service, ServiceName, Timestamp,
+    LABELS_MAX, Locality, PORTS_MAX, Port, REGION_ROOTS_MAX, ResourceKey, Revision, Service, ServiceName, Timestamp,
 };
 use crate::{
     input::split_host_port,
-    spiffe::{SpiffeId, TrustBundle, TrustDomain},
+    spiffe::{SpiffeId, TrustBundle},
 };
 
 /// Maximum length of a label's key or value, and of other short texts.
@@ -268,11 +268,7 @@ impl From<TrustBundle> for pb::TrustBundle {
 impl TryFrom<pb::TrustBundle> for TrustBundle {
     type Error = WireError;
     fn try_from(bundle: pb::TrustBundle) -> Result<Self, WireError> {
-        check_max_len("bundle.anchors", bundle.anchors.len(), 16)?;
-        let domain: TrustDomain = map_field_error("bundle.trust_domain", bundle.trust_domain.parse())?;
-        let region = map_field_error("bundle.region", bundle.region.parse())?;
-        let anchors = bundle.anchors.iter().map(|der| der.to_vec()).collect();
-        map_field_error("bundle.anchors", Self::new(domain, region, bundle.sequence, anchors))
+        foreign_domain::decode_bundle(&bundle, REGION_ROOTS_MAX)
     }
 }
 

@@ -108,6 +108,12 @@ impl TrustBundle {
         Self { refresh_hint, ..self }
     }
 
+    /// Keeps only the first `count` anchors.
+    #[doc(hidden)]
+    pub fn truncate(&mut self, count: usize) {
+        self.anchors.truncate(count);
+    }
+
     /// Returns the trust anchors as DER.
     pub fn anchors(&self) -> impl ExactSizeIterator<Item = CertificateDer<'_>> {
         self.anchors.iter().map(|der| CertificateDer::from_slice(der))

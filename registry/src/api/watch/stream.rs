@@ -29,8 +29,8 @@ use super::{parse_watch_scope, readers::ReaderProgress};
 use crate::{
     api::send_limit::LargeResponsePermits,
     store::{
-        legacy::ClientVersion,
-        watch::{SidecarSubscriber, SubscriberRegistration, WatchScope, WatchSubscriber},
+        legacy::{ClientVersion, roots},
+        watch::{SharedUpdate, SidecarSubscriber, SubscriberRegistration, WatchScope, WatchSubscriber},
     },
 };
 
@@ -42,6 +42,7 @@ pub(super) struct WatchResponseBody {
     pub(super) ticket: SubscriberRegistration,
     pub(super) role: Option<SystemRole>,
     pub(super) release: ClientVersion,
+    pub(super) has_root_limit: bool,
     /// Sequence number of the subscriber's current interest (the services that it watches).
     pub(super) sequence: u64,
     pub(super) progress: Arc<ReaderProgress>,
@@ -84,7 +85,10 @@ impl WatchResponseBody {
         ready!(self.first_update_permit.poll(cx));
         self.sending = Some(match &mut self.subscriber {
             Subscriber::Sidecar(subscriber) => {
-                let update = ready!(subscriber.poll_next(cx));
+                let mut update = ready!(subscriber.poll_next(cx));
+                if self.has_root_limit {
+                    update.own = roots::remove_excess_roots(update.own);
+                }
                 InFlightUpdate {
                     held: update.own.held,
                     committed_at: update.own.committed_at,
@@ -92,7 +96,10 @@ impl WatchResponseBody {
                 }
             }
             Subscriber::General(subscriber) => {
-                let update = ready!(subscriber.poll_next(cx)).ok_or_else(shutting_down_status)?;
+                let mut update = ready!(subscriber.poll_next(cx)).ok_or_else(shutting_down_status)?;
+                if self.has_root_limit && roots::has_foreign_domain(update.update()) {
+                    update = SharedUpdate::unshared(roots::remove_excess_roots(update.into_update()));
+                }
                 InFlightUpdate {
                     held: update.cursor(),
                     committed_at: update.committed_at(),

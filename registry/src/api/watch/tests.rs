@@ -1,5 +1,6 @@
 use mesh::{
-    model::{Cursor, Revision, Timestamp},
+    identity::TrustBundle,
+    model::{Cursor, ForeignTrustDomain, Revision, Timestamp},
     ops::MetricsRegistry,
     runtime::Shutdown,
 };
@@ -10,9 +11,10 @@ use tonic::Code;
 use tower::ServiceExt as _;
 
 use super::*;
+use crate::identity::authority::external::testing::CompanyCa;
 use crate::store::{
     catalog::{
-        CatalogCommand, ResourceChange,
+        BundleEndpoint, CatalogCommand, ResourceChange, TrustDomainRecord,
         testing::{TestCatalog, build_tenant, build_workload_lease, change_object_command},
     },
     watch::{CatalogPublisher, PublishedEntry},
@@ -155,6 +157,19 @@ impl WatchFixture {
         version: &str,
         certificate_name: Option<&'static str>,
     ) -> TestWatchStream {
+        // Clients of older releases get a snapshot even if they are already at the newest revision.
+        let held = (!version.is_empty()).then(|| self.hub.latest_version().cursor().into());
+        self.subscribe_to(build_test_interest(services, 0), version, certificate_name, held)
+            .await
+    }
+
+    async fn subscribe_to(
+        &self,
+        interest: pb::Interest,
+        version: &str,
+        certificate_name: Option<&'static str>,
+        held: Option<pb::Held>,
+    ) -> TestWatchStream {
         let service = self.service.clone().map_request(move |mut request: http::Request<_>| {
             let mut workload = build_test_caller(Some("spiffe://eu.test/ns/shop/sa/pay"));
             workload.name = certificate_name.map(Into::into);
@@ -163,11 +178,10 @@ impl WatchFixture {
         });
         let (requests, outgoing) = mpsc::channel(8);
         let start = pb::Start {
-            interest: Some(build_test_interest(services, 0)),
+            interest: Some(interest),
             subscriber: "proxy/w1".into(),
             version: version.into(),
-            // Clients of older releases get a snapshot even if they are already at the newest revision.
-            held: (!version.is_empty()).then(|| self.hub.latest_version().cursor().into()),
+            held,
             ..pb::Start::default()
         };
         requests.send(build_watch_request(Kind::Start(start))).await.unwrap();
@@ -348,5 +362,56 @@ async fn older_proxy_gets_nothing_that_leads_around_its_egress_gateway() {
             _ => None,
         }));
         assert_eq!(Vec::from_iter(held.clone()).join(" "), expected, "after {name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_proxy_gets_only_as_many_foreign_roots_as_it_can_decode() {
+    let roots = vec![CompanyCa::root(|_| ()).der; 18];
+    let bundle = TrustBundle::new("spire.test".parse().unwrap(), "eu".parse().unwrap(), 1, roots).unwrap();
+    let record = TrustDomainRecord {
+        domain: ForeignTrustDomain {
+            bundle,
+            may_call: [].into(),
+        },
+        endpoint: BundleEndpoint {
+            url: "https://spire.test".to_owned(),
+            spiffe_id: None,
+            web_roots: Vec::new(),
+        },
+        fetched_at: Timestamp(0),
+        attempted_at: Timestamp(0),
+        error: String::new(),
+        revision: Revision(0),
+    };
+    let (mut fixture, command) = (WatchFixture::new(), CatalogCommand::PutTrustDomain(record.into()));
+    assert_eq!(command.level(), 13, "an older node would send all roots");
+    let applied = fixture.world.apply(vec![command]);
+    fixture.publish(applied.changes, false);
+    for (version, namespace, expected) in [
+        ("0.4.0", "", 16),
+        ("0.4.0", "shop", 16),
+        ("0.5.0", "", 18),
+        ("0.5.0", "shop", 18),
+    ] {
+        let interest = pb::Interest {
+            everything: true,
+            names: true,
+            direct_endpoints: true,
+            sidecar_namespace: namespace.to_owned(),
+            ..pb::Interest::default()
+        };
+        let mut stream = fixture.subscribe_to(interest, version, Some("w1"), None).await;
+        let (mut counts, mut has_more) = (Vec::new(), true);
+        while has_more {
+            let update = stream.next().await;
+            has_more = update.more;
+            for resource in update.upserts {
+                if let Some(pb::resource::Kind::ForeignTrustDomain(domain)) = resource.kind {
+                    counts.push(ForeignTrustDomain::try_from(domain).unwrap().bundle.anchors().len());
+                }
+            }
+        }
+        assert_eq!(counts, [expected], "{version} {namespace}");
     }
 }

@@ -10,7 +10,6 @@ use mesh::{
     net::{fetch::fetch_document_with_tls, roots::client_config_builder_for},
     ops::format_error_chain,
 };
-use proto::registry::v1 as pb;
 use tracing::{info, warn};
 
 use crate::{
@@ -87,15 +86,15 @@ pub(crate) async fn fetch_bundle(
     };
     let document = Box::pin(fetch_document_with_tls(&endpoint.url, FETCH_TIMEOUT, tls)).await;
     let document = document.map_err(|error| format_error_chain(&error))?;
-    limits::TRUST_BUNDLE_SIZE
+    limits::FOREIGN_BUNDLE_SIZE
         .check(document.len())
         .map_err(|error| error.to_string())?;
     let bundle = TrustBundle::parse_json(name.clone(), region.clone(), &String::from_utf8_lossy(&document));
     let bundle = bundle.and_then(|bundle| remove_expired_roots(&bundle, context.now()));
     let bundle = bundle.map_err(|error| format_error_chain(&error))?;
-    // A bundle that proxies cannot decode would stop all their updates.
-    TrustBundle::try_from(pb::TrustBundle::from(bundle.clone())).map_err(|error| error.to_string())?;
     let (sequence, roots) = (bundle.sequence(), bundle.anchors().len());
+    // A bundle that proxies cannot decode would stop all their updates.
+    limits::FOREIGN_ROOTS.check(roots).map_err(|error| error.to_string())?;
     info!(trust_domain = %name, url = %endpoint.url, sequence, roots, "foreign bundle fetched");
     Ok(bundle)
 }

@@ -1,7 +1,7 @@
 //! The feature level gates new commands and records during rolling upgrades. A command is proposed only once all nodes
 //! can apply it, and a binary older than its region's level refuses to run. Pure.
 
-use mesh::model::{ServiceAccount, Timestamp};
+use mesh::model::{REGION_ROOTS_MAX, ServiceAccount, Timestamp};
 
 use super::{CatalogCommand, CatalogState, RevocationChange, RotateStep, TokenGrant};
 
@@ -66,6 +66,8 @@ pub(crate) const LONG_ACCOUNTS_LEVEL: u32 = 13;
 pub(crate) const HELD_LEASE_LEVEL: u32 = 13;
 /// A service with a fallback outlasts its endpoints.
 pub(super) const FALLBACK_LEVEL: u32 = 13;
+/// Foreign trust domains with over 16 roots, which an older node would send to proxies that cannot decode them.
+const MANY_ROOTS_LEVEL: u32 = 13;
 /// Apply sets, whose inventories an older node would send to proxies.
 pub(crate) const APPLY_SETS_LEVEL: u32 = 13;
 
@@ -133,6 +135,7 @@ impl CatalogCommand {
                 RevocationChange::RecordRenewal { .. } => REMOVALS_LEVEL,
                 _ => REVOCATION_LEVEL,
             },
+            Self::PutTrustDomain(record) if record.domain.bundle.anchors().len() > REGION_ROOTS_MAX => MANY_ROOTS_LEVEL,
             Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => SPIFFE_LEVEL,
             Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
             Self::ChangeHistory(_) => HISTORY_LEVEL,

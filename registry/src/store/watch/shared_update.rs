@@ -35,7 +35,7 @@ struct SharedWatchUpdateInner {
 }
 
 impl SharedUpdate {
-    pub(super) fn unshared(update: CatalogUpdate) -> Self {
+    pub(crate) fn unshared(update: CatalogUpdate) -> Self {
         Self(Arc::new(SharedWatchUpdateInner { update, wire: None }))
     }
 

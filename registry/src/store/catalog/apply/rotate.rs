@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh::identity::TrustBundle;
+use mesh::{identity::TrustBundle, model::REGION_ROOTS_MAX};
 
 use super::{BatchTransaction, CommandResult, conflict_error};
 use crate::store::catalog::{
@@ -10,8 +10,6 @@ use crate::store::catalog::{
     record_key::RecordKey,
 };
 
-/// Each import during a rotation can add an anchor. Proxies and peers accept 16.
-const ANCHORS_MAX: usize = 16;
 const WRONG_STAGE: &str = "the root rotation is at another stage; check `isthmus ca status`";
 
 impl BatchTransaction<'_> {
@@ -92,7 +90,8 @@ impl BatchTransaction<'_> {
             Some(rotation) if rotation.next.as_ref().is_some_and(|next| next.anchor == root.anchor) => {
                 Some(RootRotation { next, ..rotation })
             }
-            _ if anchors.len() >= ANCHORS_MAX => {
+            // Each import during a rotation can add an anchor.
+            _ if anchors.len() >= REGION_ROOTS_MAX => {
                 return Err(conflict_error(
                     "the bundle has too many anchors; wait until the rotation is complete",
                 ));

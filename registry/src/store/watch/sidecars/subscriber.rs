@@ -159,6 +159,12 @@ impl SidecarSubscriber {
         }
         if own.full {
             switched = &self.groups - &[Recipients::All].into();
+            // Not in the common part, because earlier releases get fewer roots.
+            keys.extend(
+                state
+                    .foreign_domains()
+                    .map(|it| ResourceKey::ForeignDomain(it.domain.name().clone())),
+            );
         }
         let objects = switched.iter().flat_map(|group| feed.rules.objects_for(group));
         keys.extend(objects.cloned().map(ResourceKey::Object));
@@ -231,7 +237,7 @@ impl CommonSnapshot {
     fn encode(self, state: &CatalogState) -> Vec<Bytes> {
         let encode = || {
             let keys = state.service_definition_keys().chain(state.common_keys());
-            let records = keys.filter(|key| !matches!(key, ResourceKey::Object(_)));
+            let records = keys.filter(|key| !matches!(key, ResourceKey::Object(_) | ResourceKey::ForeignDomain(_)));
             let (mut messages, mut message) = (Vec::new(), Vec::new());
             for resource in records.filter_map(|key| state.resource(&key)).chain(self.objects) {
                 if message.len() >= COMMON_MESSAGE_BYTES {
