@@ -16,6 +16,8 @@ const NAME: &str = "isthmus-controller";
 /// Other replicas may take over this long after the last renewal.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// After a failed renewal. Short enough for another attempt even if the first one has timed out.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A leader that cannot renew for this long steps down, well before another can take over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -44,6 +46,8 @@ impl LeaderLease {
             match self.try_acquire_or_renew().await {
                 Ok(true) => return,
                 Ok(false) => {}
+                // Another replica won the race.
+                Err(Error::Api(status)) if status.code == 409 => {}
                 Err(error) => {
                     warn!(%error, "cannot acquire the lease {NAME}; check the API server and this account's role")
                 }
@@ -54,17 +58,24 @@ impl LeaderLease {
 
     /// Renews the lease and returns once it is lost. Cancel safe.
     pub(super) async fn renew_until_lost(&mut self) {
-        let mut renewed = clock::now();
+        let (mut renewed, mut delay) = (clock::now(), RENEW_INTERVAL);
         loop {
             let renewal = async {
-                tokio::time::sleep(RENEW_INTERVAL).await;
+                tokio::time::sleep(delay).await;
                 // Measure the lease from before the write, so that this replica never expects it to last longer than
                 // other replicas do.
                 (clock::now(), self.try_acquire_or_renew().await)
             };
-            match tokio::time::timeout_at(renewed + RENEW_DEADLINE, renewal).await {
-                Ok((begun, Ok(true))) => renewed = begun,
-                Ok((_, Err(error))) => warn!(%error, "cannot renew the lease {NAME}"),
+            let outcome = tokio::time::timeout_at(renewed + RENEW_DEADLINE, renewal).await;
+            match outcome {
+                Ok((begun, Ok(true))) => {
+                    (renewed, delay) = (begun, RENEW_INTERVAL.saturating_sub(clock::now() - begun))
+                }
+                // A conflict is retried too: the other write may be this replica's own, which had timed out.
+                Ok((_, Err(error))) => {
+                    warn!(%error, "cannot renew the lease {NAME}; retrying");
+                    delay = RETRY_INTERVAL;
+                }
                 Ok((_, Ok(false))) | Err(_) => return,
             }
         }
@@ -88,11 +99,7 @@ impl LeaderLease {
     /// Returns false if another replica holds the lease.
     async fn try_acquire_or_renew(&mut self) -> Result<bool, Error> {
         let attempt = tokio::time::timeout(CALL_TIMEOUT, self.try_write_lease()).await;
-        match attempt.unwrap_or_else(|_| Err(Error::Service("timed out".into()))) {
-            // Another replica won the race.
-            Err(Error::Api(status)) if status.code == 409 => Ok(false),
-            result => result,
-        }
+        attempt.unwrap_or_else(|_| Err(Error::Service("timed out".into())))
     }
 
     async fn try_write_lease(&mut self) -> Result<bool, Error> {
@@ -143,6 +150,9 @@ fn renew_lease_spec(spec: &mut LeaseSpec, me: &str) {
 
 #[cfg(test)]
 mod tests {
+    use kube::client::Body;
+    use serde_json::json;
+
     use super::*;
     use crate::controller::testing::MockApiServer;
 
@@ -174,5 +184,39 @@ mod tests {
         assert!(a.try_acquire_or_renew().await.unwrap(), "renewed");
         a.release().await;
         assert!(b.try_acquire_or_renew().await.unwrap());
+    }
+
+    /// The lease of replica `a`, on an API server that answers the first `failures` writes with `code`.
+    fn build_failing_lease(holder: &'static str, code: u16, mut failures: u32) -> LeaderLease {
+        let server = tower::service_fn(move |request: http::Request<Body>| {
+            let (code, body) = if request.method() == http::Method::PUT && failures > 0 {
+                failures -= 1;
+                (code, json!({"status": "Failure", "code": code}))
+            } else {
+                (
+                    200,
+                    json!({"metadata": {"name": NAME}, "spec": {"holderIdentity": holder}}),
+                )
+            };
+            let body = Body::from(body.to_string().into_bytes());
+            std::future::ready(http::Response::builder().status(code).body(body))
+        });
+        LeaderLease::new(Client::new(server, "default"), "a".into())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_renewals_are_retried_until_the_deadline() {
+        for (holder, code, failures, lost_after_seconds) in [
+            ("a", 500, 1, None),
+            ("a", 500, 8, None),
+            ("a", 409, 1, None),
+            ("a", 500, u32::MAX, Some(10)),
+            ("b", 200, 0, Some(5)),
+        ] {
+            let (mut lease, started) = (build_failing_lease(holder, code, failures), clock::now());
+            let lost = tokio::time::timeout(4 * LEASE_DURATION, Box::pin(lease.renew_until_lost())).await;
+            let seconds = lost.ok().map(|()| (clock::now() - started).as_secs());
+            assert_eq!(seconds, lost_after_seconds, "{failures} times {code}");
+        }
     }
 }
