@@ -37,6 +37,9 @@ const METRICS_PORT: u16 = 15090;
 pub(super) const RESERVED_PORTS: [u16; 2] = [READY_PORT, METRICS_PORT];
 /// The time that a pod gets after `drain.delay`: the default `drain.deadline`, and 5 s to exit.
 const STOP_SECONDS: u32 = 25;
+/// How long a pod is ready before it counts as available, which publishes its Gateway's address and lets a rollout go on.
+/// kube-proxy needs this time. A connection that begins before its rules exist is tracked without NAT, and never opens.
+const MIN_READY_SECONDS: u32 = 5;
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// Builds the objects of one Gateway.
@@ -184,6 +187,7 @@ impl<'a> GatewayResources<'a> {
             "volumes": build_volumes("data", "token"),
         });
         let mut spec = json!({
+            "minReadySeconds": MIN_READY_SECONDS,
             "selector": selector,
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 0}},
             "template": {"metadata": pod_metadata, "spec": pod},
@@ -402,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_pod_outlasts_the_load_balancer() {
+    fn starting_and_stopping_pods_wait_for_the_load_balancer() {
         let mesh = InjectionConfig {
             region: "eu".into(),
             cluster: "eu".into(),
@@ -420,6 +424,7 @@ mod tests {
             let arguments = pod["containers"][0]["args"].as_array().unwrap();
             assert!(arguments.contains(&format!(r#"--set=drain.delay="{delay}s""#).into()));
             assert_eq!(pod["terminationGracePeriodSeconds"], grace);
+            assert_eq!(deployment["spec"]["minReadySeconds"], 5);
         }
     }
 }

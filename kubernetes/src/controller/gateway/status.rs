@@ -37,7 +37,7 @@ pub(super) struct GatewayDeployment {
     pub(super) has_parameters: bool,
     pub(super) requested: Result<Option<IpAddr>, GatewayAddressError>,
     pub(super) addresses: Vec<Value>,
-    /// Whether a pod is ready, which it is once it has its routes and certificates.
+    /// Whether a pod has had its routes and certificates for the Deployment's `minReadySeconds`.
     pub(super) is_available: bool,
 }
 
@@ -158,7 +158,7 @@ impl<'a> StatusRenderer<'a> {
             &mut conditions,
             find_deployment_faults(deployment, !addresses.is_empty()),
         );
-        // DNS records are made from the address, so it appears with the first ready pod, and then stays.
+        // DNS records are made from the address, so it appears with the first available pod, and then stays.
         if !deployment.is_available && get_json_array(&object.data["status"], "addresses").is_empty() {
             addresses.clear();
         }
