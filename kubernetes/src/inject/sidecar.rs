@@ -100,6 +100,13 @@ pub(super) fn build_proxy_container(
         },
         // Prometheus discovers the port by this name.
         "ports": [{"name": "isthmus-metrics", "containerPort": 15090}],
+        // Takes a pod with a hung proxy out of its Services. Not `/ready`: a registry outage must remove no endpoints.
+        "readinessProbe": {
+            "failureThreshold": 3,
+            "httpGet": {"path": "/livez", "port": READY_PORT},
+            "periodSeconds": 5,
+            "timeoutSeconds": 5,
+        },
         "resources": options.resources,
         "securityContext": {
             "allowPrivilegeEscalation": false,

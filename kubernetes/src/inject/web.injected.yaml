@@ -157,6 +157,13 @@ spec:
         ports:
         - containerPort: 15090
           name: isthmus-metrics
+        readinessProbe:
+          failureThreshold: 3
+          httpGet:
+            path: /livez
+            port: 15021
+          periodSeconds: 5
+          timeoutSeconds: 5
         resources:
           requests:
             cpu: 100m
