@@ -8,6 +8,7 @@ mod egress_gateway;
 mod exposure;
 mod finding;
 mod network_policy;
+mod platform;
 mod prerequisites;
 mod sidecars;
 
@@ -60,6 +61,7 @@ pub async fn check_cluster(context: Option<&str>) -> Result<Vec<InstallFinding>,
         (None, _) => {
             findings.extend(or_unknown("rights", prerequisites::check_permissions(&client).await));
             findings.extend(or_unknown("storage", prerequisites::check_storage(&client).await));
+            findings.extend(or_unknown("platform", platform::check_platform(&client).await));
             let next = "isthmus install --region NAME | kubectl apply -f -";
             findings.push(InstallFinding::new(
                 CheckSeverity::Ok,
@@ -150,7 +152,10 @@ async fn check_rejected_components(client: &Client) -> CheckResult {
     let rejected = admission::find_rejected_workloads(client, NAMESPACE).await?;
     let describe = |workload: admission::RejectedWorkload| {
         let seen = format!("{} lacks pods: {}", workload.name, workload.rejection.message);
-        let next = format!("kubectl describe namespace {NAMESPACE} shows its Pod Security level and quotas");
+        let next = match seen.contains(platform::OPENSHIFT_REJECTION) {
+            true => platform::format_openshift_fix("nonroot-v2", NAMESPACE),
+            false => format!("kubectl describe namespace {NAMESPACE} shows its Pod Security level and quotas"),
+        };
         InstallFinding::new(CheckSeverity::Fault, "pods", seen, next)
     };
     Ok(rejected.into_iter().map(describe).collect())

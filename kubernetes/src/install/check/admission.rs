@@ -12,10 +12,13 @@ use kube::{
 use mesh::input::one_line;
 use serde_json::{Value, json};
 
-use super::finding::{CheckSeverity, InstallFinding};
+use super::{
+    finding::{CheckSeverity, InstallFinding},
+    platform::{AUTOPILOT_FIX, OPENSHIFT_REJECTION, format_openshift_fix},
+};
 use crate::{
     cluster::{KubeClusterError, with_api_timeout},
-    inject::LABEL,
+    inject::{LABEL, PROXY_UID},
 };
 
 /// Longer than the 10 s that the API server waits for a webhook, so that its error arrives.
@@ -31,6 +34,10 @@ const WORKLOADS_MAX: usize = 10;
 pub(super) enum RejectionCause {
     /// Pod Security forbids an injected container.
     PodSecurity,
+    /// OpenShift forbids the sidecar's user ID.
+    OpenShift,
+    /// GKE Autopilot forbids the init container's `NET_ADMIN`.
+    Autopilot,
     /// A ResourceQuota requires resources that the injected containers do not declare.
     QuotaNeedsLimits,
     QuotaExceeded,
@@ -58,6 +65,11 @@ impl PodRejection {
         let names_sidecar = message.contains("isthmus-");
         let cause = match message {
             text if text.contains("violates PodSecurity") && names_sidecar => RejectionCause::PodSecurity,
+            // OpenShift numbers containers instead of naming them.
+            text if text.contains(OPENSHIFT_REJECTION) && text.contains(&format!(": {PROXY_UID}:")) => {
+                RejectionCause::OpenShift
+            }
+            text if text.contains("autogke-default-linux-capabilities") && names_sidecar => RejectionCause::Autopilot,
             text if text.contains("must specify") && names_sidecar => RejectionCause::QuotaNeedsLimits,
             text if text.contains("exceeded quota") => RejectionCause::QuotaExceeded,
             text if text.contains("failed calling webhook") && text.contains("inject.isthmus.dev") => {
@@ -79,6 +91,8 @@ impl PodRejection {
                 "add to isthmus install: --set cni.enabled=true; or kubectl label --overwrite namespace {namespace} \
                  pod-security.kubernetes.io/enforce=privileged"
             ),
+            RejectionCause::OpenShift => format_openshift_fix("privileged", namespace),
+            RejectionCause::Autopilot => AUTOPILOT_FIX.to_owned(),
             RejectionCause::QuotaNeedsLimits => {
                 "give sidecars limits with the value sidecar.resources, or with the pod \
                  annotations isthmus.dev/proxy-cpu-limit and isthmus.dev/proxy-memory-limit"
@@ -240,6 +254,18 @@ mod tests {
             (
                 r#"failed calling webhook "policy.example.com": no endpoints available"#,
                 None,
+            ),
+            (
+                "unable to validate against any security context constraint: [.initContainers[1].runAsUser: Invalid value: 2102: must be in the ranges]",
+                Some("privileged system:serviceaccounts:shop"),
+            ),
+            (
+                "unable to validate against any security context constraint: [.containers[0].runAsUser: Invalid value: 0: must be in the ranges]",
+                None,
+            ),
+            (
+                "[denied by autogke-default-linux-capabilities]: linux capability 'NET_ADMIN' on container 'isthmus-capture' not allowed",
+                Some("allow-net-admin"),
             ),
             (r#"User "ada" cannot create resource "pods""#, None),
         ] {

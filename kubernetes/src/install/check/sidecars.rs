@@ -158,7 +158,8 @@ fn applies_to_workloads(cause: RejectionCause, pods: &[Pod]) -> bool {
     const LIMITS: [&str; 2] = ["isthmus.dev/proxy-cpu-limit", "isthmus.dev/proxy-memory-limit"];
     let sets_limits = |pod: &Pod| LIMITS.iter().any(|key| pod.annotations().contains_key(*key));
     match cause {
-        RejectionCause::QuotaExceeded => false,
+        // OpenShift decides by the service account, and the dry run has the default one.
+        RejectionCause::QuotaExceeded | RejectionCause::OpenShift => false,
         RejectionCause::QuotaNeedsLimits => !pods.iter().any(sets_limits),
         _ => true,
     }
