@@ -6,6 +6,8 @@ kind: MutatingWebhookConfiguration
 metadata:
   name: isthmus
   labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/component: controller, {{ include "isthmus.labels" . }}}
+  # Otherwise AKS extends the namespace selectors, and the next server-side apply conflicts with it.
+  annotations: {admissions.enforcer/disabled: "true"}
 webhooks:
   - name: namespace.inject.isthmus.dev
     namespaceSelector:
@@ -48,6 +50,8 @@ kind: ValidatingWebhookConfiguration
 metadata:
   name: isthmus
   labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/component: controller, {{ include "isthmus.labels" . }}}
+  # Otherwise AKS extends the namespace selectors, and the next server-side apply conflicts with it.
+  annotations: {admissions.enforcer/disabled: "true"}
 webhooks:
   - name: kinds.validate.isthmus.dev
     objectSelector:
