@@ -312,6 +312,22 @@ mod tests {
     }
 
     #[test]
+    fn load_balancer_has_the_gateways_idle_timeout_unless_the_user_sets_one() {
+        const KEY: &str = "service.beta.kubernetes.io/aws-load-balancer-connection-idle-timeout";
+        for (given, seconds) in [
+            (json!({}), "3600"),
+            (json!({"team": "sre"}), "3600"),
+            (json!({KEY: "90"}), "90"),
+        ] {
+            let assignment = format!("gateway.service.annotations={given}");
+            let objects = render_test_install(ChartValues::default(), &[&assignment]);
+            let annotations = &objects["Service isthmus-gateway"]["metadata"]["annotations"];
+            assert_eq!(annotations[KEY], seconds);
+            assert_eq!(annotations.get(ADVERTISE), None);
+        }
+    }
+
+    #[test]
     fn settings_that_the_service_type_ignores_are_refused() {
         for service in ["gateway.service", "federation.service"] {
             for (kind, setting, given) in [

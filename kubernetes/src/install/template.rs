@@ -63,6 +63,7 @@ pub(super) fn render_template(
             _ if shown => rendered.push_str(&template.scalar_to_string(&template.eval_pipeline(&words)?)?),
             _ => {}
         }
+        template.line += action.matches('\n').count();
     }
     if let Some(block) = blocks.last() {
         template.line = block.line;
@@ -148,8 +149,9 @@ impl TemplateContext<'_> {
             ("dict", []) => Map::new().into(),
             ("dict", [Value::String(key), value]) => Map::from_iter([(key.clone(), value.clone())]).into(),
             // Only for maps that have no nested map in common. The first map wins.
-            ("merge", [Value::Object(first), Value::Object(second)]) => {
-                Map::from_iter(second.clone().into_iter().chain(first.clone())).into()
+            ("merge", [_, _, ..]) if operands.iter().all(Value::is_object) => {
+                let maps = operands.iter().rev().filter_map(Value::as_object);
+                Map::from_iter(maps.flat_map(Map::clone)).into()
             }
             ("eq", [one, other]) => (one == other).into(),
             ("ne", [one, other]) => (one != other).into(),

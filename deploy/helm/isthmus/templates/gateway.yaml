@@ -11,11 +11,14 @@ metadata:
   name: isthmus-gateway
   namespace: isthmus-system
   labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/component: gateway, {{ include "isthmus.labels" . }}}
-{{- if .Values.gateway.advertise }}
-  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.gateway.advertise) (default (dict) .Values.gateway.service.annotations) | toJson }}
-{{- else }}
-  annotations: {{ .Values.gateway.service.annotations | toJson }}
-{{- end }}
+  # The default load balancers of AWS and Oracle Cloud terminate TCP, so keepalive probes do not keep a connection open.
+  # They get the gateway's own idle timeout, unless gateway.service.annotations has another.
+  annotations: {{ merge
+    (default (dict) (and .Values.gateway.advertise (dict "isthmus.dev/advertise" .Values.gateway.advertise)))
+    (default (dict) .Values.gateway.service.annotations)
+    (dict "service.beta.kubernetes.io/aws-load-balancer-connection-idle-timeout" "3600")
+    (dict "service.beta.kubernetes.io/oci-load-balancer-connection-idle-timeout" "3600")
+    | toJson }}
 spec:
   type: {{ .Values.gateway.service.type }}
 {{- if .Values.gateway.service.loadBalancerClass }}
