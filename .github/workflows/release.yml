@@ -66,6 +66,7 @@ jobs:
           persist-credentials: false
       - name: Build
         env:
+          ISTHMUS_IMAGE: ${{ needs.version.outputs.image }}
           PACKAGE_MAINTAINER: Isthmus maintainers <${{ github.repository_owner }}@users.noreply.github.com>
         run: |
           # The checkout belongs to the runner's user. The build asks git for the commit and its time.
@@ -78,6 +79,7 @@ jobs:
           apt-get update
           apt-get install --yes --no-install-recommends ./target/package/*.deb
           cd /
+          isthmus install --region eu | grep -F 'image: "${{ needs.version.outputs.image }}:'
           isthmus demo --plain --duration 30s
       - uses: actions/upload-artifact@v6
         with:
@@ -109,7 +111,7 @@ jobs:
       - name: Build
         run: |
           docker build --file deploy/docker/Dockerfile --tag "$TAG" --build-arg PGO=true \
-            --build-arg ISTHMUS_COMMIT="${GITHUB_SHA::12}" \
+            --build-arg ISTHMUS_COMMIT="${GITHUB_SHA::12}" --build-arg ISTHMUS_IMAGE="${TAG%:*}" \
             --label org.opencontainers.image.source="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
           docker run --rm "$TAG" --version
       - name: Push

@@ -16,7 +16,7 @@ pub(crate) use drill::{DrillCommand, DrillKind, DrillOptions, EvacuateArgs, pars
 pub(crate) use egress_gateway::{EgressGatewayArgs, EgressGatewayCommand};
 pub(crate) use ingress::IngressArgs;
 pub(crate) use inject::InjectArgs;
-pub(crate) use install::InstallArgs;
+pub(crate) use install::{IMAGE_REPOSITORY, InstallArgs, LOCAL_IMAGE_REPOSITORY};
 pub(crate) use join::JoinArgs;
 pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};

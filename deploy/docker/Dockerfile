@@ -13,6 +13,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends nftables \
 WORKDIR /source
 COPY . .
 ARG ISTHMUS_COMMIT
+ARG ISTHMUS_IMAGE=isthmus
 ARG PGO=false
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::install::IMAGE_REPOSITORY;
+
 #[derive(Clone, Debug, Args)]
 pub(crate) struct InjectArgs {
     /// Manifests as YAML or JSON, or `-` for standard input
@@ -13,7 +15,7 @@ pub(crate) struct InjectArgs {
     #[arg(long, short, value_name = "FILE|-", conflicts_with = "manifests")]
     pub(crate) file: Option<PathBuf>,
     /// The image of the sidecar
-    #[arg(long, default_value = concat!("isthmus:", env!("CARGO_PKG_VERSION")))]
+    #[arg(long, default_value_t = format!("{IMAGE_REPOSITORY}:{}", env!("CARGO_PKG_VERSION")))]
     pub(crate) image: String,
     /// Leave the capture rules to the CNI plugin (`cni.enabled` in the chart), and add no privileged init container
     #[arg(long)]

@@ -2,6 +2,14 @@
 
 use clap::Args;
 
+/// The default image without its tag. A release's build sets the one that the release publishes.
+pub(crate) const IMAGE_REPOSITORY: &str = match option_env!("ISTHMUS_IMAGE") {
+    Some(repository) => repository,
+    None => LOCAL_IMAGE_REPOSITORY,
+};
+/// The image that a checkout builds. No registry has it.
+pub(crate) const LOCAL_IMAGE_REPOSITORY: &str = "isthmus";
+
 #[derive(Debug, Args)]
 pub(crate) struct InstallArgs {
     /// The region's name; required

@@ -6,7 +6,7 @@ use kubernetes::install::{
 };
 
 use crate::{
-    args::InstallArgs,
+    args::{IMAGE_REPOSITORY, InstallArgs, LOCAL_IMAGE_REPOSITORY},
     cmd::CommandContext,
     failure::{CliError, CliExitCode, CliResult},
     kubectl::advise_on_unreachable_api_server,
@@ -23,6 +23,12 @@ pub(crate) fn print_install_manifests(args: &InstallArgs) -> CliResult {
     if let Some(finding) = install::warn_about_open_federation_port(&values) {
         print_stderr(&format!("isthmus: warning: {}\n  next: {}", finding.seen, finding.next));
     }
+    if IMAGE_REPOSITORY == LOCAL_IMAGE_REPOSITORY && !args.set.iter().any(|it| it.starts_with("image.repository=")) {
+        print_stderr(
+            "isthmus: warning: this build names the image `isthmus`, which nodes cannot pull\n  \
+             next: load it onto the nodes, or push it and add --set image.repository=REGISTRY/isthmus",
+        );
+    }
     Ok(())
 }
 
@@ -31,6 +37,7 @@ fn collect_chart_values(args: &InstallArgs) -> Result<ChartValues, InstallError>
         true => ChartValues::highly_available(),
         false => ChartValues::default(),
     };
+    values.set(&format!("image.repository={IMAGE_REPOSITORY}"))?;
     if let Some(region) = &args.region {
         values.set(&format!("region={region}"))?;
     }
