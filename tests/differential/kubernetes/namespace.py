@@ -85,7 +85,10 @@ class Namespace:
         self.wait_until("the default service account exists", lambda: cluster.api.find(account))
 
     def add_neighbor(self, suffix: str) -> "Namespace":
-        return Namespace(self.cluster, f"{self.name}-{suffix}", self._differences, self.timeout)
+        return self.add_namespace(f"{self.name}-{suffix}")
+
+    def add_namespace(self, name: str) -> "Namespace":
+        return Namespace(self.cluster, name, self._differences, self.timeout)
 
     def wait_until(self, what: str, condition: Callable[[], object]) -> None:
         self.cluster.wait_until(what, self.name, condition)

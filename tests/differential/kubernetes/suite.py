@@ -13,6 +13,7 @@ from differential.kubernetes.scenarios import (
     consul,
     eureka,
     first_calls,
+    grammar,
     guardrails,
     headless,
     identity,
@@ -24,6 +25,7 @@ from differential.kubernetes.scenarios import (
     outages,
     own_tls,
     personal_data,
+    providers,
     restore,
     routing,
     scale,
@@ -90,13 +92,19 @@ RESTORES: dict[str, Callable[[Namespace], None]] = {
     "restore": restore.restore_one_node,
     "restore-three": restore.restore_three_nodes,
 }
+OPTIONAL: dict[str, Callable[[Namespace], None]] = {
+    "hung-sidecar": membership.stop_sidecar,
+    "openshift": providers.reject_user_ids,
+    "autopilot": providers.reject_net_admin,
+}
 # Each of these runs only by itself.
 MEASUREMENTS: dict[str, Callable[[Namespace, argparse.Namespace], None]] = {
     "scale": lambda space, args: scale.measure(space, args.pods, args.seconds, args.seed),
+    "generated-names": grammar.use_generated_names,
     "kube-router": lambda space, _: network_policies.compare_with_kube_router(space),
     "new-routes": lambda space, args: new_routes.measure(space, args.routes, args.seed),
 }
-CHOICES = f"some of {', '.join(SCENARIOS | API_OUTAGES | RESTORES)}; or one of {', '.join(MEASUREMENTS)}"
+CHOICES = f"some of {', '.join(SCENARIOS | API_OUTAGES | RESTORES | OPTIONAL)}; or one of {', '.join(MEASUREMENTS)}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -112,7 +120,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     names = args.only.split(",") if args.only else list(SCENARIOS)
-    scenarios, exclusive = SCENARIOS | API_OUTAGES | RESTORES, [*EXCLUSIVE, *API_OUTAGES, *RESTORES]
+    scenarios, exclusive = (
+        SCENARIOS | API_OUTAGES | RESTORES | OPTIONAL,
+        [*EXCLUSIVE, *API_OUTAGES, *RESTORES, *OPTIONAL],
+    )
     if args.only in MEASUREMENTS:
         scenarios, exclusive = {args.only: lambda space: MEASUREMENTS[args.only](space, args)}, names
     if unknown := [name for name in names if name not in scenarios]:

@@ -24,6 +24,9 @@ class Partner:
         self._mesh, self._port = site, allocate_port()
         self.roots = site.directory / "partner.pem"
         self.authority = Authority(self.roots)
+        # As many roots as nine SPIRE servers publish. The one in use comes last.
+        others = [Authority(site.directory / f"partner-{number}.pem").file for number in range(17)]
+        self.roots.write_text("".join(file.read_text() for file in [*others, self.roots]))
         self.server = site.start_go("serve", SERVER_ID, f"127.0.0.1:{self._port}", self.roots, self.issue(SERVER_ID))
         assert self.server.stdout
         self.server.stdout.readline()

@@ -15,6 +15,7 @@ from differential.mesh import HOST_ADDRESS
 
 TICK_SECONDS = 0.1
 RETRY_SECONDS = 0.5
+FILE_NAME_MAX = 255
 
 
 def is_sidecar(container: Object) -> bool:
@@ -36,7 +37,7 @@ class PodWorker:
         self._api = api
         self._metadata, self._spec = pod["metadata"], pod["spec"]
         self._path = build_path("Pod", self._metadata["namespace"], self._metadata["name"])
-        self.logs = logs / f"{self._metadata['namespace']}_{self._metadata['name']}"
+        self.logs = logs / f"{self._metadata['namespace']}_{self._metadata['name']}"[:FILE_NAME_MAX]
         self._directory = filesystem.STATE / "pods" / self._metadata["uid"]
         self._init_specs: list[Object] = self._spec.get("initContainers", [])
         self._network = None if self._spec.get("hostNetwork") else PodNetwork(self._metadata)

@@ -1,5 +1,7 @@
 """Which pods serve a Service."""
 
+import os
+import signal
 import time
 
 from differential.kubernetes.api import build_object
@@ -147,3 +149,22 @@ def write_endpoint_slices(space: Namespace) -> None:
     for step, is_ready in (("a pod with a sidecar is added", True), ("the first address is not ready", False)):
         space.cluster.api.request("PATCH", path, {"endpoints": list_endpoints(plain=is_ready, meshed=True)})
         space.compare(step, WEB, {"meshed", "plain"} if is_ready else {"meshed"})
+
+
+def stop_sidecar(space: Namespace) -> None:
+    """The pods have no probe of their own, which would pass through the sidecar and fail with it."""
+    space.add_service()
+    space.add_clients()
+    for name in "a", "b":
+        space.add_pod(name, probe=None)
+    space.compare("both run", Call("web"), {"a", "b"})
+    pod = space.get_pod("a")
+    sidecar, stopped = pod.containers["isthmus-proxy"], time.monotonic()
+    os.kill(sidecar.pid, signal.SIGSTOP)
+    space.wait_until("the pod is unready", lambda: not pod.is_ready)
+    print(f"time from a hung sidecar until its pod is unready: {pod.readiness_changed_at - stopped:.0f} s", flush=True)
+    space.compare("a sidecar hangs", Call("web"), {"b"})
+    os.kill(sidecar.pid, signal.SIGCONT)
+    space.compare("it continues", Call("web"), {"a", "b"})
+    if sidecar.restarts:
+        space.report("a sidecar hangs", "only its liveness probe noticed")

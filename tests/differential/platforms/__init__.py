@@ -1,0 +1,1 @@
+"""Imitations of what cloud providers do to an installation."""
