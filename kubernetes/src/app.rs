@@ -70,7 +70,7 @@ async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
     let waiting = ready.hold("identity");
     serve_admin_endpoints(&config, tasks, &metrics, &ready)?;
     let listener = listen_tcp(config.webhook)?;
-    let client = crate::watch::connect_api_server()
+    let client = crate::client::connect_api_server()
         .await
         .map_err(|error| Error::Cluster(error.into()))?;
     let data_dir = |source| Error::DataDir {

@@ -211,7 +211,7 @@ pub struct KubeClusterClient {
 impl KubeClusterClient {
     /// Connects to this pod's cluster. Fails outside a pod or without an API token.
     pub async fn in_cluster() -> Result<Self, KubeClusterError> {
-        Ok(Self::with_client(crate::watch::connect_api_server().await?))
+        Ok(Self::with_client(crate::client::connect_api_server().await?))
     }
 
     #[must_use]

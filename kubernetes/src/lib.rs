@@ -2,6 +2,7 @@
 //! neither this crate nor Kubernetes.
 
 mod app;
+mod client;
 pub mod cluster;
 pub mod cni;
 mod compat;
@@ -18,6 +19,6 @@ mod watch;
 pub mod webhook;
 
 pub use app::{Error, run};
+pub use client::{connect_api_server, connect_context};
 pub use config::{Config, IngressSettings};
 pub use controller::gateway::resources::derive_resource_name as derive_ingress_name;
-pub use watch::connect_api_server;

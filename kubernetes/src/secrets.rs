@@ -13,7 +13,7 @@ use kube::{
     core::{ApiResource, DynamicObject},
 };
 
-use crate::watch::{connect_api_server, watch_named_object};
+use crate::{client::connect_api_server, watch::watch_named_object};
 
 /// The decoded `data` of a Secret.
 pub type SecretData = BTreeMap<String, Vec<u8>>;

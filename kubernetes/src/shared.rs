@@ -209,7 +209,7 @@ fn parse_pod(pod: &DynamicObject) -> TrackedPod {
 /// Watches pods and import Services until dropped, reporting changes to the callback. Fails outside a pod or without an
 /// API token.
 pub async fn watch_cluster(pods: ClusterPods, on_event: impl Fn(SharedProxyEvent<'_>)) -> Result<(), KubeClusterError> {
-    watch_pods_and_imports(crate::watch::connect_api_server().await?, pods, on_event).await;
+    watch_pods_and_imports(crate::client::connect_api_server().await?, pods, on_event).await;
     Ok(())
 }
 

@@ -31,15 +31,6 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 /// How long a new watch may be forbidden before its object counts as missing.
 const PERMISSION_WAIT: Duration = Duration::from_secs(15);
 
-/// Creates a daemon's client. By default, `kube` waits forever for a response, so one lost list would freeze its watch.
-#[doc(hidden)]
-pub async fn connect_api_server() -> kube::Result<Client> {
-    let mut config = kube::Config::infer().await.map_err(kube::Error::InferConfig)?;
-    config.read_timeout = Some(Duration::from_secs(u64::from(WATCH_SECONDS) + 10));
-    config.reset_reader_on_write = true;
-    Client::try_from(config)
-}
-
 /// Backoff of a watch that only a few replicas run. With the default of `kube`, it can stay behind for up to a minute
 /// after the API server has recovered.
 pub(crate) struct WatchBackoff(ExponentialBackoff);

@@ -5,6 +5,8 @@ pub mod close;
 pub mod copy;
 pub mod dial;
 pub mod fetch;
+#[doc(hidden)]
+pub mod forward_proxy;
 pub mod grpc;
 pub mod hello;
 pub mod http_client;

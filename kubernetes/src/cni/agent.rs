@@ -107,7 +107,7 @@ pub async fn uninstall_plugin(conf_dir: &Path, bin_dir: &Path) -> Result<(), Cni
 async fn start_agent(config: &CniAgentConfig, tasks: &TaskSupervisor, ready: &Readiness) -> Result<(), CniAgentError> {
     // Install before any task starts a process: a child would briefly hold the new files open, so they could not run.
     install_files(config).await?;
-    let client = crate::watch::connect_api_server().await;
+    let client = crate::client::connect_api_server().await;
     let client = client.map_err(|error| CniAgentError::Cluster(error.into()))?;
     let listener = bind_socket(&config.run_dir);
     let listener = listener.map_err(|error| CniAgentError::Socket(config.run_dir.join(SOCKET), error))?;

@@ -13,10 +13,7 @@ mod prerequisites;
 mod sidecars;
 
 use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
-use kube::{
-    Api, Client, Config,
-    config::{KubeConfigOptions, KubeconfigError},
-};
+use kube::{Api, Client, config::KubeconfigError};
 use mesh::identity::system::NAMESPACE;
 use thiserror::Error;
 
@@ -39,12 +36,12 @@ pub enum CheckError {
 
 /// Connects to a kubeconfig context, by default the current one.
 pub(super) async fn client_for_context(context: Option<&str>) -> Result<Client, CheckError> {
-    let options = KubeConfigOptions {
-        context: context.map(str::to_owned),
-        ..KubeConfigOptions::default()
-    };
-    let config = Config::from_kubeconfig(&options).await.map_err(CheckError::Config)?;
-    Client::try_from(config).map_err(CheckError::Away)
+    crate::client::connect_context(context)
+        .await
+        .map_err(|error| match error {
+            kube::Error::InferKubeconfig(error) => CheckError::Config(error),
+            error => CheckError::Away(error),
+        })
 }
 
 /// Checks the cluster of a kubeconfig context, by default the current one. Fails if the API server cannot be reached,

@@ -1,14 +1,9 @@
 //! Fetches JWKS, OpenID discovery documents and SPIFFE bundles, with limits on size, time and redirects. Refuses link-local addresses,
-//! where cloud metadata services hand out credentials.
+//! where cloud metadata services hand out credentials. A forward proxy resolves names itself, but carries only verified HTTPS.
 
 mod redirect;
 
-use std::{
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, StatusCode, Uri, header};
@@ -19,8 +14,10 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     dial::{DialError, connect_any_address},
-    http_client, roots,
-    service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
+    forward_proxy::dial_mesh_or_proxy,
+    http_client::{self, USER_AGENT, is_link_local},
+    roots::system_tls_config,
+    service_dialer::{ByteStream, ServiceDialer},
 };
 use crate::{identity::CertVerifyError, model::ObjectId};
 
@@ -132,7 +129,8 @@ pub async fn send_request(
     tls: Option<Arc<ClientConfig>>,
 ) -> Result<(StatusCode, Bytes), FetchError> {
     let uri = request.uri().clone();
-    let request = http_client::with_origin_form(request.map(Full::from));
+    let mut request = http_client::with_origin_form(request.map(Full::from));
+    request.headers_mut().insert(header::USER_AGENT, USER_AGENT.clone());
     let exchange = async {
         let stream = connect(&ServiceDialer::default(), &uri, timeout, tls, &pick_allowed_addresses).await?;
         http_client::send_http1(stream, request, |response| async {
@@ -156,7 +154,7 @@ async fn connect(
     let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
     let host = host.trim_matches(['[', ']']);
     let target = format!("{host}:{}", http_client::port_or_default(uri));
-    let stream = match dialer.dial_in_mesh(&target, ClientProtocol::for_uri(uri)).await {
+    let stream = match dial_mesh_or_proxy(dialer, uri).await? {
         Some(stream) => stream,
         None => {
             let found = tokio::net::lookup_host((host, http_client::port_or_default(uri))).await;
@@ -187,6 +185,7 @@ async fn send_get_request(uri: &Uri, stream: Box<dyn ByteStream>) -> Result<Fetc
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let request = Request::get(uri.path_and_query().map_or("/", |target| target.as_str()))
         .header(header::HOST, host)
+        .header(header::USER_AGENT, &USER_AGENT)
         .header(header::ACCEPT, "application/json")
         .body(Full::default());
     let request = request.map_err(|_| FetchError::Address(uri.to_string()))?;
@@ -212,21 +211,6 @@ fn pick_allowed_addresses(host: &str, mut addresses: Vec<SocketAddr>) -> Result<
         return Err(FetchError::LinkLocal(host.to_owned()));
     }
     Ok(addresses)
-}
-
-fn is_link_local(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.is_link_local(),
-        // `fd00:ec2::/32` holds the EC2 IPv6 metadata service.
-        IpAddr::V6(address) => address.is_unicast_link_local() || address.segments()[..2] == [0xfd00, 0x0ec2],
-    }
-}
-
-/// A TLS configuration that trusts the system roots, or `None` if there are none.
-fn system_tls_config() -> Option<Arc<ClientConfig>> {
-    static TRUST: OnceLock<Option<Arc<ClientConfig>>> = OnceLock::new();
-    let load = || Some(Arc::new(roots::client_config_builder(None).ok()?.with_no_client_auth()));
-    TRUST.get_or_init(load).clone()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! HTTP client for a daemon's own requests: health checks, JWKS, external authorization and trace export. Callers open the
 //! connection, because each has its own rules for addresses and TLS. Proxied traffic does not pass here.
 
-use std::pin::pin;
+use std::{net::IpAddr, pin::pin};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderValue, Request, Response, Uri, header};
@@ -11,6 +11,10 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::runtime::HyperExecutor;
+
+/// Web application firewalls reject requests without one.
+#[doc(hidden)]
+pub static USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("isthmus/", env!("CARGO_PKG_VERSION")));
 
 /// Sends one HTTP/1.1 request and passes the response to `read`. The connection closes when `read` completes.
 pub async fn send_http1<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>>>(
@@ -75,6 +79,14 @@ pub fn is_https(uri: &Uri) -> bool {
 /// The port of a URI, or the default port of its scheme.
 pub fn port_or_default(uri: &Uri) -> u16 {
     uri.port_u16().unwrap_or(if is_https(uri) { 443 } else { 80 })
+}
+
+pub(super) fn is_link_local(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.is_link_local(),
+        // `fd00:ec2::/32` holds the EC2 IPv6 metadata service.
+        IpAddr::V6(address) => address.is_unicast_link_local() || address.segments()[..2] == [0xfd00, 0x0ec2],
+    }
 }
 
 /// Polls `connection` until `exchange` completes, so that no background task is needed. Many applications close the

@@ -44,6 +44,13 @@ pub fn client_config_builder_for(
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
+/// A TLS configuration that trusts the system roots, or `None` if there are none.
+pub(super) fn system_tls_config() -> Option<Arc<ClientConfig>> {
+    static TRUST: OnceLock<Option<Arc<ClientConfig>>> = OnceLock::new();
+    let load = || Some(Arc::new(client_config_builder(None).ok()?.with_no_client_auth()));
+    TRUST.get_or_init(load).clone()
+}
+
 /// Verifies a server as rustls does, but also accepts one that presents a trusted certificate itself. `openssl req
 /// -x509` marks such a certificate as a CA, which curl and Go allow.
 #[derive(Debug)]

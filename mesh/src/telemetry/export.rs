@@ -22,8 +22,10 @@ use super::{
 };
 use crate::{
     net::{
+        dial::dial_tcp,
+        forward_proxy::dial_mesh_or_proxy,
         http_client as client, roots,
-        service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
+        service_dialer::{ByteStream, ServiceDialer},
     },
     runtime::{ExitPolicy, HyperExecutor, Shutdown, TaskSupervisor, clock},
     traffic::sight::sanitize_text,
@@ -166,10 +168,10 @@ impl BatchExporter {
 
     async fn connect(&self, to: &Uri, alpn: &[u8]) -> Result<Box<dyn ByteStream>, BatchExportError> {
         let (host, port) = (to.host().unwrap_or_default(), client::port_or_default(to));
-        let stream = self
-            .dialer
-            .dial(&format!("{host}:{port}"), ClientProtocol::for_uri(to), EXPORT_TIMEOUT)
-            .await?;
+        let stream = match dial_mesh_or_proxy(&self.dialer, to).await? {
+            Some(stream) => stream,
+            None => Box::new(dial_tcp(&format!("{host}:{port}"), EXPORT_TIMEOUT).await?),
+        };
         if !client::is_https(to) {
             return Ok(stream);
         }
@@ -183,7 +185,10 @@ impl BatchExporter {
 
     fn build_post(&self, target: &str) -> request::Builder {
         // Opts out of tracing, or the collector's own proxy would make spans of exports.
-        let post = Request::post(target).header("b3", "0");
+        let mut post = Request::post(target).header("b3", "0");
+        if !self.headers.contains_key(header::USER_AGENT) {
+            post = post.header(header::USER_AGENT, &client::USER_AGENT);
+        }
         self.headers
             .iter()
             .fold(post, |post, (name, value)| post.header(name, value))

@@ -59,7 +59,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "kubernetes/src",
-        "pod watch secrets discovery cluster inject config cni install rule_object webhook shared controller app",
+        "pod watch client secrets discovery cluster inject config cni install rule_object webhook shared controller app",
     ),
     (
         "lab/src",

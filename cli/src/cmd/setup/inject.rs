@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use kube::{Client, Config, config::KubeConfigOptions};
 use kubernetes::{
     cluster::{KubeClusterClient, RegionTrust},
     inject::{InjectedManifests, InjectionConfig},
@@ -70,12 +69,8 @@ fn read_certificates(path: &Path) -> CliResult<String> {
 /// current one.
 async fn fetch_cluster_trust(context: Option<&str>) -> CliResult<RegionTrust> {
     crate::kubeconfig::check_kubeconfig_size()?;
-    let options = KubeConfigOptions {
-        context: context.map(str::to_owned),
-        ..KubeConfigOptions::default()
-    };
     let found = async {
-        let client = Client::try_from(Config::from_kubeconfig(&options).await?)?;
+        let client = kubernetes::connect_context(context).await?;
         anyhow::Ok(KubeClusterClient::with_client(client).fetch_trust().await?)
     };
     let found = found.await.map_err(|error| {
