@@ -24,4 +24,10 @@ pub(crate) struct LoginArgs {
     /// Enter a code in a browser on another machine
     #[arg(long)]
     pub(crate) device: bool,
+    /// The port of the redirect URI; if it is in use, any free one
+    #[arg(long, value_name = "PORT", default_value_t = 15085)]
+    pub(crate) redirect_port: u16,
+    /// For a provider that gives desktop applications a secret, as Google does
+    #[arg(long, env = "ISTHMUS_CLIENT_SECRET", hide_env_values = true, value_name = "SECRET")]
+    pub(crate) client_secret: Option<String>,
 }

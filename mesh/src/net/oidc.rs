@@ -11,19 +11,25 @@ use super::{fetch, roots::client_config_builder_for};
 use crate::{ops::format_error_chain, rules::oidc::is_https_url};
 
 /// Providers respond within a second, and one that hangs delays the keys of the others.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct OidcClient(Option<Arc<ClientConfig>>);
+pub struct OidcClient {
+    tls: Option<Arc<ClientConfig>>,
+    /// For each request.
+    pub timeout: Duration,
+}
 
 impl OidcClient {
     /// Trusts these PEM roots, or the system's if the text is empty.
     pub fn new(roots: &str) -> Result<Self, String> {
+        let timeout = DEFAULT_TIMEOUT;
         if roots.is_empty() {
-            return Ok(Self(None));
+            return Ok(Self { tls: None, timeout });
         }
         let roots = CertificateDer::pem_slice_iter(roots.as_bytes()).flatten().collect();
         let builder = client_config_builder_for(roots, "spec.caCertificates")?;
-        Ok(Self(Some(Arc::new(builder.with_no_client_auth()))))
+        let tls = Some(Arc::new(builder.with_no_client_auth()));
+        Ok(Self { tls, timeout })
     }
 
     /// Looks up an endpoint, such as `jwks_uri`, in the issuer's discovery document.
@@ -33,7 +39,7 @@ impl OidcClient {
     }
 
     pub async fn fetch(&self, url: &str) -> Result<Value, String> {
-        let body = Box::pin(fetch::fetch_document_with_tls(url, TIMEOUT, self.0.clone())).await;
+        let body = Box::pin(fetch::fetch_document_with_tls(url, self.timeout, self.tls.clone())).await;
         let body = body.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
         serde_json::from_slice(&body).map_err(|_| format!("{url} did not return JSON"))
     }
@@ -43,7 +49,7 @@ impl OidcClient {
         let request = Request::post(url).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
         let request = request.header(header::ACCEPT, "application/json").body(form);
         let request = request.map_err(|error| format!("{url}: {error}"))?;
-        let response = Box::pin(fetch::send_request(request, TIMEOUT, self.0.clone())).await;
+        let response = Box::pin(fetch::send_request(request, self.timeout, self.tls.clone())).await;
         let (status, body) = response.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
         serde_json::from_slice(&body).map_err(|_| format!("{url} returned {status} without JSON"))
     }

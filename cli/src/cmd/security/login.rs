@@ -44,13 +44,13 @@ pub(crate) async fn run(context: &CommandContext, args: LoginArgs) -> CliResult 
         let channel = prefer_quorum(channel, &addresses, &credentials, &expect, timeouts).await;
         CliResult::Ok(CertificatesClient::new(channel))
     };
-    let issuer = args.issuer.unwrap_or_default();
+    let issuer = args.issuer.clone().unwrap_or_default();
     let options = connect()
         .await?
         .get_login_options(LoginOptionsRequest { issuer })
         .await?;
     let key = KeyRequest::generate().or_fail()?;
-    let id_token = Box::pin(flows::obtain_id_token(options.get_ref(), key.der(), args.device)).await;
+    let id_token = Box::pin(flows::obtain_id_token(options.get_ref(), key.der(), &args)).await;
     let request = LoginRequest {
         csr: key.der().to_vec().into(),
         id_token: id_token.map_err(|error| CliError::failed(sanitize_text(&error)))?,

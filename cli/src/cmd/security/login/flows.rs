@@ -13,24 +13,31 @@ use proto::registry::v1::LoginOptions;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::mpsc};
 
-use crate::render::{join_items, print_stderr, sanitize_text};
+use crate::{
+    args::LoginArgs,
+    render::{join_items, print_stderr, sanitize_text},
+};
 
 /// Time for a person to find a browser and a second factor.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A code can be redeemed only once, so a slow response is worth waiting for.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// RFC 8628's default interval, and its increase after `slow_down`.
 const POLL_SECONDS: u64 = 5;
 
 struct LoginFlow<'a> {
     client: OidcClient,
     options: &'a LoginOptions,
+    args: &'a LoginArgs,
     token_url: String,
     /// The encoded parameters with which both flows start.
     request: String,
 }
 
 /// The nonce binds the token to `csr`. In the device flow, providers may ignore it.
-pub(super) async fn obtain_id_token(options: &LoginOptions, csr: &[u8], is_device: bool) -> Result<String, String> {
-    let client = OidcClient::new(&options.ca_certificates)?;
+pub(super) async fn obtain_id_token(options: &LoginOptions, csr: &[u8], args: &LoginArgs) -> Result<String, String> {
+    let mut client = OidcClient::new(&options.ca_certificates)?;
+    client.timeout = REQUEST_TIMEOUT;
     let scopes = options.scopes.iter().map(String::as_str).filter(|it| *it != "openid");
     let (scope, nonce) = (
         join_items(["openid"].into_iter().chain(scopes), " "),
@@ -41,8 +48,9 @@ pub(super) async fn obtain_id_token(options: &LoginOptions, csr: &[u8], is_devic
         request: encode_form(&[("client_id", &options.client_id), ("scope", &scope), ("nonce", &nonce)]),
         client,
         options,
+        args,
     };
-    let tokens = match is_device {
+    let tokens = match args.device {
         true => tokio::time::timeout(LOGIN_TIMEOUT, flow.run_device_flow()).await,
         false => tokio::time::timeout(LOGIN_TIMEOUT, flow.run_code_flow()).await,
     };
@@ -56,18 +64,19 @@ impl LoginFlow<'_> {
             .discover(&self.options.url, "authorization_endpoint")
             .await?;
         let describe = |error: io::Error| format!("cannot listen on 127.0.0.1: {error}");
-        let listener = TcpListener::bind("127.0.0.1:0").await.map_err(describe)?;
+        let listener = bind_redirect_port(self.args.redirect_port).await.map_err(describe)?;
         let redirect = format!("http://{}/callback", listener.local_addr().map_err(describe)?);
         let (verifier, state) = (generate_secret()?, generate_secret()?);
         let query = encode_form(&[
             ("response_type", "code"),
             ("redirect_uri", &redirect),
             ("state", &state),
-            ("code_challenge", &hash_to_base64url(verifier.as_bytes())),
-            ("code_challenge_method", "S256"),
         ]);
+        let challenge = encode_challenge(&verifier);
         let (separator, request) = (if url.contains('?') { '&' } else { '?' }, &self.request);
-        print_stderr(&format!("open in a browser: {url}{separator}{request}&{query}"));
+        print_stderr(&format!(
+            "open in a browser: {url}{separator}{request}&{query}&{challenge}"
+        ));
         let response = receive_redirect(listener, state).await;
         // RFC 9207: another provider's code must not go to this one.
         if response.get("iss").is_some_and(|it| *it != self.options.url) {
@@ -80,7 +89,7 @@ impl LoginFlow<'_> {
             ("redirect_uri", &redirect),
             ("code_verifier", &verifier),
         ]);
-        self.client.post_form(&self.token_url, form).await
+        self.post_form(&self.token_url, form).await
     }
 
     async fn run_device_flow(&self) -> Result<Value, String> {
@@ -88,9 +97,20 @@ impl LoginFlow<'_> {
             return Err("--device needs spec.deviceFlow in the OidcIssuer".to_owned());
         }
         let url = self.client.discover(&self.options.url, "device_authorization_endpoint");
-        let started = self.client.post_form(&url.await?, self.request.clone()).await?;
+        let (url, mut proof) = (url.await?, String::new());
+        let mut started = self.post_form(&url, self.request.clone()).await?;
+        // PKCE is no part of this flow. Keycloak can require it, while Google rejects a verifier that it does not expect.
+        if started["error"] == "invalid_request" {
+            let verifier = generate_secret()?;
+            let request = format!("{}&{}", self.request, encode_challenge(&verifier));
+            started = self.post_form(&url, request).await?;
+            proof = format!("&code_verifier={verifier}");
+        }
+
         let field = |key| read_field(&started, key);
-        let (url, code) = (field("verification_uri")?, field("user_code")?);
+        let code = field("user_code")?;
+        // Google uses the name from a draft of the RFC.
+        let url = field("verification_url").or_else(|_| field("verification_uri"))?;
         print_stderr(&sanitize_text(&format!("open {url} and enter the code {code}")));
         let form = encode_form(&[
             ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
@@ -100,14 +120,42 @@ impl LoginFlow<'_> {
         let mut seconds = started["interval"].as_u64().unwrap_or(POLL_SECONDS).max(1);
         loop {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
-            let response = self.client.post_form(&self.token_url, form.clone()).await?;
-            match response["error"].as_str() {
-                Some("authorization_pending") => {}
-                Some("slow_down") => seconds += POLL_SECONDS,
-                _ => return Ok(response),
+            match self.post_form(&self.token_url, format!("{form}{proof}")).await {
+                Ok(response) if response["error"] == "authorization_pending" => {}
+                Ok(response) if response["error"] == "slow_down" => seconds += POLL_SECONDS,
+                Ok(response) => return Ok(response),
+                Err(error) => {
+                    print_stderr(&sanitize_text(&format!("{error}; retrying")));
+                    seconds *= 2;
+                }
             }
         }
     }
+
+    async fn post_form(&self, url: &str, mut form: String) -> Result<Value, String> {
+        if let Some(secret) = self.args.client_secret.as_deref().filter(|it| !it.is_empty()) {
+            form = format!("{form}&{}", encode_form(&[("client_secret", secret)]));
+        }
+        self.client.post_form(url, form).await
+    }
+}
+
+/// Okta and Dex accept only the registered port. Providers that follow RFC 8252 accept any.
+async fn bind_redirect_port(port: u16) -> io::Result<TcpListener> {
+    match TcpListener::bind(("127.0.0.1", port)).await {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+            print_stderr(&format!(
+                "port {port} is in use; if the provider rejects the redirect URI, free it or set --redirect-port"
+            ));
+            TcpListener::bind("127.0.0.1:0").await
+        }
+        bound => bound,
+    }
+}
+
+fn encode_challenge(verifier: &str) -> String {
+    let challenge = hash_to_base64url(verifier.as_bytes());
+    format!("code_challenge={challenge}&code_challenge_method=S256")
 }
 
 /// Returns the query of the first request that has `state`. Any local process or web page can send others.
@@ -127,9 +175,18 @@ async fn receive_redirect(listener: TcpListener, state: String) -> Value {
 
 fn read_field<'a>(response: &'a Value, key: &str) -> Result<&'a str, String> {
     response[key].as_str().ok_or_else(|| {
+        let fix = match response["error"].as_str() {
+            Some("invalid_scope") => {
+                "; remove the scope from the OidcIssuer's spec.scopes, or define it at the provider"
+            }
+            Some("invalid_client" | "unauthorized_client") => {
+                "; check the OidcIssuer's spec.clientId, and --client-secret"
+            }
+            _ => "",
+        };
         let details = ["error", "error_description"].map(|key| response[key].as_str().map(|it| format!(": {it}")));
         format!(
-            "the identity provider sent no {key}{}",
+            "the identity provider sent no {key}{}{fix}",
             join_items(details.iter().flatten(), "")
         )
     })
