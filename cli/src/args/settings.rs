@@ -9,9 +9,22 @@ use toml::{Table, Value};
 
 use crate::failure::{CliError, CliResult, OrFail};
 
-/// Keys that the chart passes unquoted. Their values stay strings even if they look like a number or a date, such as
-/// zone `1`.
-const STRING_KEYS: [&str; 5] = ["region", "cluster", "zone", "node.cluster", "node.zone"];
+/// Keys and tables that hold names, at any depth. Their values stay strings even if they look like a number or a date,
+/// such as zone `1`.
+const STRING_KEYS: [&str; 12] = [
+    "region",
+    "cluster",
+    "zone",
+    "trust_domain",
+    "id",
+    "name",
+    "namespace",
+    "service_account",
+    "service_name",
+    "pod",
+    "hostname",
+    "labels",
+];
 
 /// A daemon's configuration file and overrides.
 #[derive(Clone, Debug, Default, Args)]
@@ -70,8 +83,10 @@ fn apply_override(table: &mut Table, setting: &str) -> Result<(), String> {
     let (key, value) = setting.split_once('=').ok_or("has no value; write KEY=VALUE")?;
     let depth = key.split('.').count();
     CONFIG_DEPTH.check(depth).map_err(|limit| limit.to_string())?;
+    // Users choose the keys of `workload.ports`.
+    let is_name = !key.starts_with("workload.ports.") && key.split('.').any(|part| STRING_KEYS.contains(&part));
     let value = match parse_override_value(value) {
-        parsed if parsed.is_str() || !STRING_KEYS.contains(&key) => parsed,
+        parsed if parsed.is_str() || parsed.is_table() || !is_name => parsed,
         _ => Value::from(value),
     };
     if value.as_str() == Some("") {
@@ -151,6 +166,16 @@ mod tests {
         .unwrap();
         let expected = "region = 'true'\nzone = '1'\ncluster = '2024-01-01'";
         assert_eq!(got, expected.parse::<Table>().unwrap());
+    }
+
+    #[test]
+    fn workload_names_keep_their_spelling() {
+        for name in ["4520031799277581759", "12e4", "0x1f", "1.10"] {
+            let (id, label) = (format!("workload.id={name}"), format!("workload.labels.version={name}"));
+            let got = merge_overrides("", &[&id, &label, "workload.ports.cluster=7000"]).unwrap();
+            let expected = format!("[workload]\nid = '{name}'\nlabels.version = '{name}'\nports.cluster = 7000");
+            assert_eq!(got, expected.parse::<Table>().unwrap());
+        }
     }
 
     #[test]

@@ -118,6 +118,12 @@ impl<T: ConfigValue> ConfigValue for BTreeMap<String, T> {
     }
 }
 
+impl ConfigValue for crate::model::WorkloadId {
+    fn read(value: &Value) -> Result<Self, String> {
+        Self::for_machine(expect_str(value, "a string")?).map_err(|error| error.to_string())
+    }
+}
+
 /// Implements `ConfigValue` for types that implement `FromStr`.
 macro_rules! text_setting {
     ($($kind:ty),* $(,)?) => {$(
@@ -139,7 +145,6 @@ text_setting!(
     crate::model::ServiceName,
     crate::model::TenantId,
     crate::model::GatewayId,
-    crate::model::WorkloadId,
     crate::model::Protocol,
     mesh_core::spiffe::TrustDomain,
     mesh_core::spiffe::SpiffeId,

@@ -206,6 +206,19 @@ impl WorkloadId {
     pub fn for_pod(cluster: &ClusterId, namespace: &Namespace, pod: &str) -> Self {
         Self(derive_label(pod, &format!("{cluster}/{namespace}/{pod}")))
     }
+
+    /// Parses an ID, or derives one from a cloud's resource name, such as an ARN: its last part plus a hash of the whole.
+    #[doc(hidden)]
+    pub fn for_machine(name: &str) -> Result<Self, IdError> {
+        match name.rsplit_once(['/', ':']) {
+            // The prefix keeps these apart from the IDs of pods.
+            Some((_, last)) => Ok(Self(derive_label(
+                &last.to_ascii_lowercase(),
+                &format!("machine {name}"),
+            ))),
+            None => Self::parse(name),
+        }
+    }
 }
 
 impl ServiceAccount {

@@ -9,7 +9,7 @@ use mesh::{
         jwt::{JwtError, KeySet, hash_to_base64url},
         jwt_svid::WORKLOAD_CLAIM,
     },
-    model::Timestamp,
+    model::{Timestamp, WorkloadId},
     rules::oidc::{OidcBinding, OidcIssuer, RequiredClaim},
 };
 use serde_json::{Map, Value};
@@ -91,7 +91,7 @@ pub(crate) fn verify_token(
     let (name, binding) = select_binding(state, issuer, &claims, caller)?;
     if let (OidcCaller::Machine { workload, .. }, Some(claim)) = (caller, &binding.name_claim) {
         let own = claims.text(claim).ok_or_else(|| claims.explain_mismatch(claim))?;
-        if workload != Some(&own) {
+        if !WorkloadId::for_machine(&own).is_ok_and(|id| workload == Some(id.as_str())) {
             return Err(claim_error(
                 &claim.join("."),
                 format!("is {own:?}; workload.id must equal it"),

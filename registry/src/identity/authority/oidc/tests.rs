@@ -85,6 +85,17 @@ fn jwt_svid_is_refused_even_with_a_binding() {
 }
 
 #[test]
+fn whole_arn_decides_the_workload_id() {
+    let arn = |account: u8| format!("arn:aws:ec2:eu-west-1:{account}:instance/i-1");
+    let id = WorkloadId::for_machine(&arn(1)).unwrap();
+    let (world, domain, workload) = (TestIssuer::new(false), &parse_id("eu"), Some(id.as_str()));
+    for (account, expected) in [(1, "granted pay"), (2, "workload.id must equal")] {
+        let claims = json!({"instance": arn(account)});
+        world.check(OidcCaller::Machine { domain, workload }, &claims, expected);
+    }
+}
+
+#[test]
 fn refusal_of_a_machine_names_the_claim() {
     let (world, domain, workload) = (TestIssuer::new(false), &parse_id("eu"), Some("i-1"));
     for (changes, expected) in [
