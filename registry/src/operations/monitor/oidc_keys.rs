@@ -119,6 +119,10 @@ pub(crate) fn list_oidc_findings(state: &CatalogState) -> Vec<NodeFinding> {
                 seen,
                 "delete the binding, or apply it again if it is still right",
             ));
+        } else if let Some(issuer) = state.oidc_issuers().get(&binding.issuer)
+            && let Some((seen, next)) = binding.check_shared_issuer(name, &issuer.spec)
+        {
+            findings.push(finding(false, seen, &next));
         }
     }
     findings

@@ -15,6 +15,27 @@ use crate::{
 /// Claims that have the same value for every user of an issuer, or that the user chooses.
 const UNSELECTIVE_CLAIMS: [&str; 4] = ["iss", "aud", "nonce", "email_verified"];
 
+/// Issuers that all customers of a platform share, and the claims that identify one customer, the best first. GitHub's
+/// `job_workflow_ref` does not, because any repository can call a public workflow.
+const SHARED_ISSUERS: [(&str, &str); 4] = [
+    (
+        "https://token.actions.githubusercontent.com",
+        "repository_id repository repository_owner_id repository_owner enterprise_id enterprise workflow_ref sub",
+    ),
+    (
+        "https://gitlab.com",
+        "project_id project_path namespace_id namespace_path groups_direct email sub",
+    ),
+    (
+        "https://app.terraform.io",
+        "terraform_organization_id terraform_organization_name terraform_project_id terraform_workspace_id sub",
+    ),
+    (
+        "https://accounts.google.com",
+        "sub email hd project_id project_number instance_id",
+    ),
+];
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OidcIssuer {
@@ -46,6 +67,23 @@ pub struct OidcBinding {
     pub renew_with_token: bool,
     pub role: Option<String>,
     pub tenant: Option<TenantId>,
+}
+
+impl OidcBinding {
+    /// The problem and its fix, if other customers of a shared issuer can get a token that matches.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn check_shared_issuer(&self, name: &str, issuer: &OidcIssuer) -> Option<(String, String)> {
+        let (url, identifying) = SHARED_ISSUERS.into_iter().find(|(url, _)| issuer.url == *url)?;
+        let mut required = self.claims.iter().filter_map(|it| it.claim.last());
+        if required.any(|claim| identifying.split(' ').any(|it| it == claim)) {
+            return None;
+        }
+        Some((
+            format!("OidcBinding {name} admits other customers of {url}, because none of its claims identifies you"),
+            format!("also require one of {}", identifying.replace(' ', ", ")),
+        ))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,6 +301,32 @@ mod tests {
             ),
         ] {
             assert_finding(&build_object("OidcBinding", &changes), "refused", path, text);
+        }
+    }
+
+    #[test]
+    fn shared_issuer_needs_a_claim_that_identifies_the_customer() {
+        let (github, google) = ("token.actions.githubusercontent.com", "accounts.google.com");
+        for (host, claims, warns) in [
+            (github, "environment ref job_workflow_ref", true),
+            (github, "environment repository", false),
+            ("token.actions.githubusercontent.com/acme", "environment", false),
+            (google, "google.compute_engine.instance_name", true),
+            (google, "google.compute_engine.project_id", false),
+        ] {
+            let require = |name: &str| RequiredClaim {
+                claim: name.split('.').map(str::to_owned).collect(),
+                value: "x".to_owned(),
+            };
+            let binding = OidcBinding {
+                claims: claims.split(' ').map(require).collect(),
+                ..OidcBinding::default()
+            };
+            let issuer = OidcIssuer {
+                url: format!("https://{host}"),
+                ..OidcIssuer::default()
+            };
+            assert_eq!(binding.check_shared_issuer("a", &issuer).is_some(), warns, "{claims}");
         }
     }
 

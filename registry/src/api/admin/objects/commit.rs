@@ -7,7 +7,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     AdminHandler, ApplyStep, CatalogReadResult, cross_validate_objects, delegates, dry_run_command,
-    effects::ChangePreview, gateways::list_replaced_gateways,
+    effects::ChangePreview, gateways::list_replaced_gateways, records::warn_about_shared_issuers,
 };
 use crate::{
     api::tenant_scope::TenantScope,
@@ -77,6 +77,7 @@ impl AdminHandler {
         let legacy_warning = legacy_gaps::legacy_proxy_warning(context);
         cross_validate_objects(&preview, &state, &mut steps, legacy_warning.as_deref());
         self.warn_about_older_proxies(&preview, &mut steps);
+        warn_about_shared_issuers(&state, &mut steps);
         preview.warn_about_lifted_guardrails(&mut steps);
         let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
         // First, because the request may also have a Gateway of the Gateway API with that ID.

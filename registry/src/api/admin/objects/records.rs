@@ -1,7 +1,7 @@
 //! Object kinds stored as catalog records. `apply` and `delete` translate them into the same commands as `isthmus
 //! tenants`, `export` and `peer accept`, so each has one source of truth.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
     model::{Export, ExportAudience, ImportPolicy, RegionId, ServiceName, Tenant, TenantId},
@@ -151,6 +151,36 @@ impl AdminHandler {
             let text = "needs the role administer: isthmus operators add NAME --role administer";
             step.reject("kind", text);
         }
+    }
+}
+
+/// Checks each binding with its issuer, as both will be after the request. The warning goes to the binding, or to the
+/// issuer if only that is in the request.
+pub(super) fn warn_about_shared_issuers(state: &CatalogState, steps: &mut [ApplyStep]) {
+    let (mut issuers, mut bindings, mut positions) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    issuers.extend(state.oidc_issuers().iter().map(|(name, it)| (name, Some(&it.spec))));
+    bindings.extend(state.oidc_bindings().iter().map(|(name, it)| (name, Some(&**it))));
+    for (at, step) in steps.iter().enumerate() {
+        if let Some(CatalogCommand::SetOidcIssuer { name, spec }) = &step.command {
+            issuers.insert(name, spec.as_deref());
+        } else if let Some(CatalogCommand::SetOidcBinding { name, spec }) = &step.command {
+            bindings.insert(name, spec.as_deref());
+        }
+        if let Some(id) = step.outcome.name.as_ref().filter(|_| step.outcome.change != "refused") {
+            positions.insert((id.kind.as_str(), &id.name), at);
+        }
+    }
+
+    let warnings = bindings.into_iter().filter_map(|(name, binding)| {
+        let binding = binding?;
+        let issuer = issuers.get(&binding.issuer).copied().flatten()?;
+        let at = positions.get(&("OidcBinding", name));
+        let at = at.or(positions.get(&("OidcIssuer", &binding.issuer)))?;
+        Some((*at, binding.check_shared_issuer(name, issuer)?))
+    });
+    let warnings: Vec<_> = warnings.collect();
+    for (at, (problem, fix)) in warnings {
+        steps[at].warn("spec", &format!("{problem}; {fix}"));
     }
 }
 
