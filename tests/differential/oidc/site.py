@@ -10,7 +10,17 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Daemon, Mesh, Process, SetupError, allocate_port, run_program
+from differential.mesh import (
+    HOST_ADDRESS,
+    SETUP_TIMEOUT_SECONDS,
+    Daemon,
+    Mesh,
+    Process,
+    SetupError,
+    allocate_port,
+    fetch_page,
+    run_program,
+)
 
 
 def find_library() -> Path:
@@ -26,21 +36,37 @@ def build_object(kind: str, name: str, **spec: object) -> dict[str, Any]:
 
 
 class Site(Mesh):
+    # Checks run side by side, so only one in each group may use the default port.
+    redirect_options: tuple[str, ...] = ("--redirect-port=0",)
+
     def start(self, *bindings: dict[str, Any], registry_toml: str = "", keys_down: bool = False) -> None:
-        port, key = allocate_port(), self.directory / "provider.key"
-        self.url, self.ca = f"https://127.0.0.1:{port}", self.directory / "provider.pem"
-        request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=provider -addext"
-        run_program("openssl", *request.split(), "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", self.ca)
-        files = {"library": str(find_library()), "certificate": str(self.ca), "key": str(key)}
+        port = allocate_port()
+        self.url = f"https://127.0.0.1:{port}"
+        self.create_certificate()
+        files = {"library": str(find_library()), "certificate": str(self.ca), "key": str(self.key)}
         self._settings = {**files, "port": port, "kid": "first", "keys_down": keys_down}
         script = Path(__file__).with_name("provider.mjs")
         self._provider = self.start_program("provider.json", port, json.dumps(self._settings), "node", script)
-        self.region = self.start_region("eu", registry_toml=registry_toml)
-        self.roots = self.directory / "eu-registry/operator/bundle.pem"
+        self.start_registry(registry_toml)
         login = {"clientId": "cli", "scopes": ["email", "groups"], "deviceFlow": True}
         issuer = build_object("OidcIssuer", "cloud", url=self.url, caCertificates=self.ca.read_text(), **login)
         self.apply("eu", [issuer, *bindings])
+
+    def create_certificate(self) -> None:
+        self.ca, self.key = self.directory / "provider.pem", self.directory / "provider.key"
+        request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=provider"
+        request += " -addext basicConstraints=CA:FALSE"
+        names = f"subjectAltName=IP:127.0.0.1,IP:{HOST_ADDRESS},DNS:api.corp.test"
+        run_program("openssl", *request.split(), "-addext", names, "-keyout", self.key, "-out", self.ca)
+
+    def start_registry(self, toml: str = "") -> None:
+        self.region = self.start_region("eu", registry_toml=toml)
+        self.roots = self.directory / "eu-registry/operator/bundle.pem"
         self._template = self._write_template()
+
+    def set_variables(self, **variables: str) -> None:
+        """For the commands and daemons that start from now on."""
+        self._environment |= variables
 
     def change_provider(self, **settings: object) -> None:
         self._settings |= settings
@@ -73,12 +99,13 @@ class Site(Mesh):
     def log_in(self, person: str, *options: str) -> tuple[int, str]:
         """Returns the exit code and the output. The credentials go to a directory with the person's name."""
         to, log = self.directory / person, self.directory / "login.log"
+        options += self.redirect_options
         if not to.exists():
             options += (f"--registry=127.0.0.1:{self.region.api}", "--trust-domain=eu", f"--ca-file={self.roots}")
         log.write_text("")
         with Process(log, self.isthmus, "login", "--timeout=60s", "--to", to, *options, env=self._environment) as login:
-            login.wait_ready(lambda: re.match("open .*\n", log.read_text()))
-            words = log.read_text().split()
+            login.wait_ready(lambda: re.search("^open .*\n", log.read_text(), re.M))
+            words = re.findall("^open .*", log.read_text(), re.M)[0].split()
             self._browse(f"{words[1]}?user_code={words[-1]}" if "--device" in options else words[-1], person)
             return login.wait(SETUP_TIMEOUT_SECONDS), log.read_text()
 
@@ -96,7 +123,7 @@ class Site(Mesh):
                 return
             fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page))
             url = urllib.parse.urljoin(url, action[1])
-            form = urllib.parse.urlencode(fields | {"login": person, "password": "any"}).encode()
+            form = urllib.parse.urlencode(fields | {"login": person, "username": person, "password": "any"}).encode()
         raise SetupError(f"the provider keeps showing forms: {page}")
 
     def _write_template(self) -> Path:
@@ -115,3 +142,22 @@ class Site(Mesh):
             **{listener: {"listen": any_port} for listener in ("inbound", "outbound", "dns")},
         }
         return self._write_config("eu", "template", settings, "")
+
+
+def wait_for_endpoints(site: Site, count: int) -> None:
+    def has_all() -> bool:
+        site.check_alive()
+        status, page = fetch_page(site.region.registry.admin, "/v1/services/pay.shop/endpoints")
+        return status == 200 and len(json.loads(page)["endpoints"]) == count
+
+    site.region.registry.process.wait_ready(has_all)
+
+
+def wait_for_log(process: Process, text: str) -> None:
+    process.wait_ready(lambda: text in process.log.read_text())
+
+
+def expect_login(site: Site, person: str, code: int, text: str, *options: str) -> str:
+    actual, output = site.log_in(person, *options)
+    assert actual == code and text in output, f"expected exit code {code} and {text!r}, got {actual}: {output}"
+    return output

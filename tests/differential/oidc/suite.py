@@ -22,9 +22,9 @@ from differential.checks import (
     list_findings,
     run_checks,
 )
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, Service, allocate_port, fetch_page, require_tools
-from differential.oidc import nomad
-from differential.oidc.site import Site, build_object, find_library
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, Service, allocate_port, require_tools
+from differential.oidc import forward_proxy, keycloak, nomad, platforms
+from differential.oidc.site import Site, build_object, expect_login, find_library, wait_for_endpoints, wait_for_log
 
 
 def bind_machines(**more: object) -> dict[str, Any]:
@@ -35,25 +35,6 @@ def bind_machines(**more: object) -> dict[str, Any]:
 
 def bind_group(group: str, **grant: str) -> dict[str, Any]:
     return build_object("OidcBinding", group, issuer="cloud", claims=[{"claim": "groups", "value": group}], **grant)
-
-
-def wait_for_endpoints(site: Site, count: int) -> None:
-    def has_all() -> bool:
-        site.check_alive()
-        status, page = fetch_page(site.region.registry.admin, "/v1/services/pay.shop/endpoints")
-        return status == 200 and len(json.loads(page)["endpoints"]) == count
-
-    site.region.registry.process.wait_ready(has_all)
-
-
-def wait_for_log(process: Process, text: str) -> None:
-    process.wait_ready(lambda: text in process.log.read_text())
-
-
-def expect_login(site: Site, person: str, code: int, text: str, *options: str) -> str:
-    actual, output = site.log_in(person, *options)
-    assert actual == code and text in output, f"expected exit code {code} and {text!r}, got {actual}: {output}"
-    return output
 
 
 def check_fleet(site: Site) -> None:
@@ -255,7 +236,17 @@ GROUPS: Groups[Site] = {
         "refusals": check_refusals,
         "file": check_token_file,
         "fleet": check_fleet,
-    }
+        "providers": platforms.check_providers,
+        "clouds": platforms.check_clouds,
+        "shared-issuer": platforms.check_shared_issuer,
+        "proxied-api-server": forward_proxy.check_api_server,
+        "proxied-daemons": forward_proxy.check_daemons,
+    },
+    "long": {
+        "keycloak": keycloak.check_login,
+        "kubectl": forward_proxy.compare_with_kubectl,
+        "slow-poll": platforms.check_slow_poll,
+    },
 }
 
 
