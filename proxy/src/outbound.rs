@@ -53,7 +53,7 @@ use self::{
         dial::{TrackedGateway, UpstreamDialer},
         endpoint::RouteEndpoint,
         health::{EjectionCounters, HealthTracker},
-        pool::ConnectionPoolContext,
+        pool_context::ConnectionPoolContext,
     },
 };
 use crate::{

@@ -3,6 +3,7 @@
 
 mod active_endpoint;
 pub(crate) mod builder;
+mod connection_lifetimes;
 pub(crate) mod context;
 pub(crate) mod drill_drain;
 mod drill_streams;

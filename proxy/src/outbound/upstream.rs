@@ -10,6 +10,7 @@ pub(crate) mod open_connections;
 pub(crate) mod outcome;
 pub(crate) mod outlier_detection;
 pub(crate) mod pool;
+pub(crate) mod pool_context;
 pub(crate) mod replay;
 pub(crate) mod request;
 mod response_body;

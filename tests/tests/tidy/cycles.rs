@@ -1,11 +1,12 @@
 //! No file imports a file that imports it back, directly or through others.
 //!
-//! A name counts for the file that defines it, however it is re-exported. A file may use the modules that enclose it,
-//! since Rust lets a type's methods spread over the files below it. The rule reads tokens and does not expand macros.
+//! A name counts for the file that defines it, and for the one that it is imported from. A file may use the modules
+//! that enclose it, since Rust lets a type's methods spread over the files below it. The rule reads tokens and does not
+//! expand macros.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::paths::{ModuleSource, find_defining_module, read_crate};
+use super::paths::{ModuleSource, find_defining_module, find_named_module, read_crate};
 use crate::{assert_no_violations, read_source_files};
 
 /// For each file, the files that it imports, each with one of the imported names.
@@ -16,8 +17,11 @@ fn build_import_graph<'a>(modules: &'a [ModuleSource<'a>]) -> ImportGraph<'a> {
     // The deprecated aliases refer to every module, and every module re-exports them.
     for from in modules.iter().filter(|module| !module.path.contains(&"compat")) {
         for reference in &from.references {
-            let to = find_defining_module(modules, &reference.path);
-            if !from.path.starts_with(&to.path) {
+            let files = [
+                find_named_module(modules, &reference.path),
+                find_defining_module(modules, &reference.path),
+            ];
+            for to in files.into_iter().filter(|to| !from.path.starts_with(&to.path)) {
                 let name = reference.path.last().expect("only the root has an empty path");
                 graph.entry(&from.file).or_default().insert(&to.file, name);
             }
@@ -62,14 +66,20 @@ fn cycle_rule_follows_re_exports_and_chains() {
         ("use crate::b::B;", 2),
         ("use crate::Exported;", 3),
         ("fn f() { super::a::run(); }", 3),
+        ("use crate::a::Leaf;", 3),
+        ("use crate::d::Leaf;", 0),
         ("use crate::Root;", 0),
         ("#[cfg(test)]\nuse crate::a;", 0),
     ] {
         let sources = [
-            ("lib", "mod a; mod b; mod c; pub use a::A as Exported; struct Root;"),
-            ("a", "use crate::b::B;"),
+            (
+                "lib",
+                "mod a; mod b; mod c; mod d; pub use a::A as Exported; struct Root;",
+            ),
+            ("a", "use crate::b::B; pub use crate::d::Leaf;"),
             ("b", "use super::c;"),
             ("c", code),
+            ("d", "pub struct Leaf;"),
         ];
         let sources = sources.map(|(name, text)| (format!("example/src/{name}.rs"), text.to_owned()));
         assert_eq!(

@@ -34,12 +34,17 @@ pub(crate) fn read_crate<'a>(sources: &'a BTreeMap<String, String>, src: &str) -
     modules
 }
 
+/// The innermost file that `path` spells out.
+pub(crate) fn find_named_module<'a>(modules: &'a [ModuleSource<'a>], path: &[&str]) -> &'a ModuleSource<'a> {
+    let enclosing = modules.iter().filter(|module| path.starts_with(&module.path));
+    enclosing
+        .max_by_key(|module| module.path.len())
+        .expect("the root encloses every path")
+}
+
 /// The file that defines what `path` names, however it is re-exported.
 pub(crate) fn find_defining_module<'a>(modules: &'a [ModuleSource<'a>], path: &[&str]) -> &'a ModuleSource<'a> {
-    let enclosing = modules.iter().filter(|module| path.starts_with(&module.path));
-    let module = enclosing
-        .max_by_key(|module| module.path.len())
-        .expect("the root encloses every path");
+    let module = find_named_module(modules, path);
     let Some((name, rest)) = path[module.path.len()..].split_first() else {
         return module;
     };

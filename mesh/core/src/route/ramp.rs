@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::{HealthState, TierKey, eject::MonotonicTime};
+use super::{HealthState, TierKey, evidence::MonotonicTime};
 use crate::model::EndpointId;
 
 /// The weight fraction at the start of a ramp. Nonzero, so that the endpoint is exercised.

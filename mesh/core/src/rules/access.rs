@@ -1,7 +1,7 @@
 //! Parsers and matchers for the kinds that control access to a workload. `crate::access` combines them for one
 //! workload. Deterministic, no I/O.
 
-mod call;
+pub(super) mod call;
 pub(crate) mod envoy;
 pub(crate) mod limit;
 mod path;

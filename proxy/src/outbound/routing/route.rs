@@ -14,7 +14,7 @@ use mesh::{
     rules::TrafficKind,
 };
 
-use super::active_endpoint::ActiveEndpoint;
+use super::{active_endpoint::ActiveEndpoint, connection_lifetimes::ConnectionLifetimes};
 use crate::{
     outbound::{
         local_reply::OutboundError,
@@ -50,7 +50,7 @@ pub(crate) struct OutboundRoute {
     pub(crate) active: Option<Arc<ActiveEndpoint>>,
     /// Whether a server's proxy may return requests that exceed the capacity it has learned.
     pub(crate) can_spill: bool,
-    pub(crate) lifetimes: Arc<super::tunnel::ConnectionLifetimes>,
+    pub(crate) lifetimes: Arc<ConnectionLifetimes>,
     /// Whether a client whose connection a drill closes would get another endpoint.
     pub(crate) can_take_drained_clients: bool,
     /// All tiers fail alike, so retrying an error in another region would only multiply it.

@@ -20,7 +20,7 @@ use crate::{
         local_reply::OutboundError,
         policy::{quota::TenantLimiter, retry_metrics::RetryCounters},
         settings::OutboundConfig,
-        upstream::{health::HealthTracker, pool::ConnectionPoolContext, request::UpstreamClient},
+        upstream::{health::HealthTracker, pool_context::ConnectionPoolContext, request::UpstreamClient},
     },
     telemetry::ProxyTelemetry,
 };

@@ -3,17 +3,13 @@
 
 mod connector;
 mod early_data;
-mod lifetime;
 
 use std::{future::poll_fn, sync::Arc};
 
 use http::StatusCode;
 use tracing::debug;
 
-pub(crate) use self::{
-    connector::{TunnelConnector, probe_tunnel},
-    lifetime::ConnectionLifetimes,
-};
+pub(crate) use self::connector::{TunnelConnector, probe_tunnel};
 use super::{
     context::RequestContext,
     fallback::replace_if_down,

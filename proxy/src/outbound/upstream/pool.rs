@@ -3,7 +3,6 @@
 //! retired once its replacement is open. Retired connections drain, under a limit of their own.
 
 mod connection;
-mod context;
 mod spare_backoff;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -14,11 +13,12 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::debug;
 
-pub(crate) use self::{connection::ConnectionLease, context::ConnectionPoolContext};
-use self::{connection::PooledConnection, context::OVERLOAD_FACTOR, spare_backoff::SpareDialBackoff};
+pub(crate) use self::connection::ConnectionLease;
+use self::{connection::PooledConnection, spare_backoff::SpareDialBackoff};
 use super::{
     dial::{UpstreamDialError, UpstreamEndpoint},
     direct::DirectUpstream,
+    pool_context::{ConnectionPoolContext, OVERLOAD_FACTOR},
 };
 use crate::http::{keepalive::ConnectionStatus, multiplexed::ConnectionDriver};
 

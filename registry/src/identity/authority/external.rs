@@ -4,7 +4,7 @@
 //! self-signed certificate with the issuing certificate's subject and key, so a workload's chain verifies against both.
 //! A renewal keeps the key, and with it the anchor that tokens, pods and operators' credentials contain.
 
-mod anchor;
+pub(super) mod anchor;
 mod chain;
 mod constraints;
 mod error;

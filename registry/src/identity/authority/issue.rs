@@ -74,7 +74,7 @@ impl IssuingCa {
     /// If the CA's key is an anchor of `bundle`, nodes and administrators get certificates until that anchor expires.
     /// Otherwise no operator could import a renewal once the external chain has expired.
     pub(crate) fn anchored_in(mut self, bundle: &TrustBundle) -> Self {
-        let anchor = super::external::find_own_anchor(&self.to_record(), bundle.anchors());
+        let anchor = super::external::anchor::find_own_anchor(&self.to_record(), bundle.anchors());
         let validity = anchor.and_then(|der| certificate::parse_validity_period(&der));
         self.anchor_not_after = validity.map(|validity| validity.not_after);
         self

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, header::HOST};
 use super::{escape::percent_decode, ip_net::IpRange, path_prefix::PathPrefixFilter, pattern::StringMatcher};
 use crate::{
     model::{Labels, Namespace},
-    rules::access::JwtClaims,
+    rules::access::call::JwtClaims,
 };
 
 /// The request attributes that route rules match on.

@@ -42,7 +42,7 @@ use crate::{
     inbound::DeliveryError,
     outbound::upstream::{
         dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
-        pool::ConnectionPoolContext,
+        pool_context::ConnectionPoolContext,
     },
 };
 

@@ -16,7 +16,7 @@ use mesh::{
     route::eject::{FailureKind, MonotonicTime},
 };
 
-use super::{ConnectionPoolContext, EndpointPool};
+use super::EndpointPool;
 use crate::{
     http::{
         keepalive::ConnectionStatus,
@@ -26,6 +26,7 @@ use crate::{
     outbound::upstream::{
         dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
         direct::bridge::open_bridge,
+        pool_context::ConnectionPoolContext,
     },
 };
 
