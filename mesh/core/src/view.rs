@@ -8,6 +8,7 @@ mod guardrails;
 mod local_services;
 mod namespace_index;
 mod packed;
+mod packed_selectors;
 mod replaced;
 pub(crate) mod scope;
 mod standbys;
@@ -19,7 +20,10 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use imbl::OrdMap;
 
 pub use self::entry::{EndpointCoverage, ServiceEntry};
-use self::{namespace_index::NamespaceIndex, packed::PackedServices, replaced::PreSnapshotObjects};
+use self::{
+    namespace_index::NamespaceIndex, packed::PackedServices, packed_selectors::PackedSelectors,
+    replaced::PreSnapshotObjects,
+};
 use crate::{
     model::{
         CatalogResource, CatalogUpdate, ClusterId, ConfigObject, Cursor, Endpoint, EndpointId, ForeignTrustDomain,
@@ -49,6 +53,8 @@ pub struct View {
     overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,
     regions: OrdMap<RegionId, Arc<RegionStatus>>,
     objects: OrdMap<ObjectId, Arc<ParsedObject>>,
+    /// These are in neither `objects` nor `by_cluster_ip`.
+    packed_selectors: PackedSelectors,
     /// Replaced with each change that [`Self::has_same_mesh_objects`] reports.
     mesh_objects_version: Arc<()>,
     /// Not in `objects`, so that their frequent renewals do not make proxies recompile their policies.
@@ -134,7 +140,8 @@ impl View {
     /// Looks up the Kubernetes Service with this local cluster IP, whether or not it is in the mesh.
     #[must_use]
     pub fn selector_by_cluster_ip(&self, address: IpAddr) -> Option<&ServiceSelectorSpec> {
-        self.by_cluster_ip.get(&address).map(AsRef::as_ref)
+        let known = self.by_cluster_ip.get(&address).map(Arc::as_ref);
+        known.or_else(|| self.packed_selectors.at_cluster_ip(address)?.rule.service_selector())
     }
 
     /// The east-west gateways that lead into a cluster, healthy or not.
@@ -178,10 +185,11 @@ impl View {
 
     #[must_use]
     pub fn object(&self, id: &ObjectId) -> Option<&Arc<ParsedObject>> {
-        self.objects.get(id).or_else(|| self.drill_effects.get(id))
+        let known = self.objects.get(id).or_else(|| self.drill_effects.get(id));
+        known.or_else(|| Some(self.packed_selectors.get(id)?.parsed()))
     }
 
-    /// Iterates over all configuration objects.
+    /// Iterates over all configuration objects, except the ServiceSelectors that a sidecar has packed.
     pub fn objects(&self) -> impl Iterator<Item = &Arc<ParsedObject>> {
         self.objects.values().chain(self.drill_effects.values())
     }
@@ -200,7 +208,9 @@ impl View {
     /// negatives are possible.
     #[must_use]
     pub fn has_same_objects(&self, other: &Self) -> bool {
-        self.objects.ptr_eq(&other.objects) && self.next_exception_expiry == other.next_exception_expiry
+        self.objects.ptr_eq(&other.objects)
+            && self.packed_selectors == other.packed_selectors
+            && self.next_exception_expiry == other.next_exception_expiry
     }
 
     /// Iterates over all resources, for the disk cache. An unparsable object is preceded by its last good version, so
@@ -227,6 +237,7 @@ impl View {
             .chain(clone_records(&self.overrides).map(CatalogResource::Override))
             .chain(clone_records(&self.regions).map(CatalogResource::Region))
             .chain(clone_records(&self.summaries).map(CatalogResource::Object))
+            .chain(self.packed_selectors.objects().map(CatalogResource::Object))
             .chain(objects.cloned().map(CatalogResource::Object))
     }
 
@@ -234,7 +245,7 @@ impl View {
     #[must_use]
     pub fn with_update(&self, update: CatalogUpdate) -> Self {
         let mut next = if update.full { Self::default() } else { self.clone() };
-        next.replaced = self.replaced.after_update(&self.objects, self.cursor, &update);
+        next.replaced = self.replaced.after_update(self, &update);
         next.region = Some(update.region);
         next.cursor = update.held;
         let mut touched = BTreeSet::new();
@@ -345,10 +356,10 @@ impl View {
             }
             CatalogResource::Object(object) => {
                 let id = object.id.clone();
-                let previous = self.object(&id).or_else(|| self.replaced.get(&id));
-                let parsed = match previous {
+                let previous = self.object(&id).cloned().or_else(|| self.replaced.get(&id));
+                let parsed = match &previous {
                     Some(same) if same.object == object => Arc::clone(same),
-                    _ => Arc::new(ParsedObject::parse_replacement(object, previous.map(Arc::as_ref))),
+                    _ => Arc::new(ParsedObject::parse_replacement(object, previous.as_deref())),
                 };
                 self.remove_object(&id, touched);
                 for name in parsed.rule.services() {
@@ -395,6 +406,7 @@ impl View {
     }
 
     fn remove_object(&mut self, id: &ObjectId, touched: &mut BTreeSet<ServiceName>) {
+        self.unpack_selector(id);
         // Removing an absent key would copy the map, which then counts as changed.
         let holder = [&mut self.objects, &mut self.drill_effects]
             .into_iter()

@@ -115,7 +115,7 @@ impl Subscription {
         let is_partial = cached.as_ref().is_some_and(|cached| cached.is_partial);
         let (view, complete_for) = match cached {
             None => (View::default(), None),
-            Some(cached) => {
+            Some(mut cached) => {
                 info!(revision = %cached.view.cursor().revision, "routing state loaded from disk");
                 identity.replace_foreign_bundles(&cached.view);
                 identity.replace_revocations(cached.view.revocations().clone());
@@ -127,6 +127,9 @@ impl Subscription {
                 if let (true, Some(before)) = (config.interest.names, &cached.interest) {
                     // Keep the services loaded that were in use before the restart.
                     config.interest.services.extend(before.services.iter().cloned());
+                }
+                if let Some(own) = &config.interest.sidecar_namespace {
+                    cached.view.pack_unused_services(own);
                 }
                 (cached.view, cached.interest)
             }
@@ -391,8 +394,8 @@ impl SubscriptionTask {
             return Err(WatchSessionError::TooLarge);
         }
         let mut view = base.with_update(CatalogUpdate::try_from(update)?);
-        if self.config.interest.sidecar_namespace.is_some() {
-            view.pack_unused_services();
+        if let Some(own) = &self.config.interest.sidecar_namespace {
+            view.pack_unused_services(own);
         }
         if more {
             *building = Some(PartialUpdate {

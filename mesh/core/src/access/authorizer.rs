@@ -168,10 +168,9 @@ impl Authorizer {
 /// only its proxy knows.
 #[must_use]
 pub fn find_application_address(view: &View, endpoint: &Endpoint, port: u16) -> Option<SocketAddr> {
-    let selectors = view
-        .local_objects_in("ServiceSelector", endpoint.service.namespace())
-        .filter_map(|parsed| parsed.rule.service_selector());
-    let mut own = selectors.filter(|it| it.service == endpoint.service && endpoint.labels.has_all(&it.labels));
+    let mut own = view
+        .selectors_of(&endpoint.service)
+        .filter(|it| endpoint.labels.has_all(&it.labels));
     own.find_map(|it| Some(SocketAddr::new(endpoint.address, it.application_port(port)?)))
 }
 

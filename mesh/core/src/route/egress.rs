@@ -129,12 +129,12 @@ impl EgressRoutes {
             client: client.clone(),
             policies,
             guardrails: EgressGuardrails::compile(view, client),
-            registry_only: RegistryOnlyPolicy::compile(&objects, client),
+            registry_only: RegistryOnlyPolicy::compile(view, &objects, client),
             entries: ServiceEntries::compile(view, &objects, client),
             ..Self::default()
         };
         if routes_for_client.gateway().is_some() {
-            routes_for_client.service_addresses = list_service_addresses(&objects);
+            routes_for_client.service_addresses = list_service_addresses(view);
         }
         // Stable sort by precedence: DestinationRules with a workload selector come first, then those with TLS
         // settings.
@@ -408,11 +408,9 @@ fn list_policies(objects: &[Arc<ParsedObject>]) -> impl Iterator<Item = (&Object
 }
 
 /// The cluster IPs of Services. A public address is left out, so that no object can lead to the internet directly.
-fn list_service_addresses(objects: &[&Arc<ParsedObject>]) -> HashSet<IpAddr> {
-    let services = objects.iter().filter_map(|parsed| parsed.rule.service_selector());
-    let addresses = services.flat_map(|service| service.cluster_ips.iter().copied());
+fn list_service_addresses(view: &View) -> HashSet<IpAddr> {
     let internet = EgressAddressFilter::default();
-    addresses.filter(|ip| !internet.allows(*ip)).collect()
+    view.cluster_ips().filter(|ip| !internet.allows(*ip)).collect()
 }
 
 /// The object for a host, or else for its longest wildcard.

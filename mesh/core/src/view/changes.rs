@@ -19,7 +19,7 @@ impl View {
     /// Looks up an object of this region.
     pub(crate) fn local_object(&self, kind: &str, namespace: &Namespace, name: &str) -> Option<&Arc<ParsedObject>> {
         let id = ObjectId::new(kind, namespace.clone(), name, self.region()?.clone());
-        self.objects.get(&id.ok()?)
+        self.object(&id.ok()?)
     }
 
     /// Iterates over the kinds of the objects, without visiting each object.

@@ -21,6 +21,10 @@ pub struct ServiceEntry {
 }
 
 impl ServiceEntry {
+    pub(super) fn is_used(&self) -> bool {
+        !self.endpoints.is_empty() || !self.rulings.is_empty()
+    }
+
     /// Returns a copy with only the endpoints that have all of `labels`.
     #[must_use]
     pub fn subset(&self, labels: &Labels) -> Self {

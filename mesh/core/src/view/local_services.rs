@@ -56,6 +56,9 @@ impl View {
         match &parsed.rule {
             Spec::Selector(selector) => {
                 for address in &selector.cluster_ips {
+                    if let Some(owner) = self.packed_selectors.at_cluster_ip(*address).cloned() {
+                        self.unpack_selector(&owner.object.id);
+                    }
                     self.by_cluster_ip.insert(*address, Arc::clone(selector));
                 }
             }

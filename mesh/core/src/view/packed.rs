@@ -122,14 +122,16 @@ impl View {
         self.services.iter().filter(|(_, entry)| !entry.endpoints.is_empty())
     }
 
-    /// Packs the services that have neither endpoints nor rules. No lookup gives another result.
+    /// Packs the services that have neither endpoints nor rules, and their selectors, for a sidecar in the namespace
+    /// `own`. No lookup by name or address gives another result.
     #[doc(hidden)]
-    pub fn pack_unused_services(&mut self) {
+    pub fn pack_unused_services(&mut self, own: &Namespace) {
+        self.pack_unused_selectors(own);
         let is_loaded = |name| matches!(&self.coverage, EndpointCoverage::Of(names) if names.contains(name));
         let unused = self
             .services
             .iter()
-            .filter(|(name, it)| it.endpoints.is_empty() && it.rulings.is_empty() && !is_loaded(*name));
+            .filter(|(name, it)| !it.is_used() && !is_loaded(*name));
         let unused = unused.filter_map(|(_, entry)| {
             let service = entry
                 .service

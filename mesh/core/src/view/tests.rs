@@ -266,3 +266,98 @@ fn cluster_ip_maps_to_the_service_selector_that_holds_it() {
     let last = third.with_update(build_update(4, false, vec![], vec![ResourceKey::Object(cart.id)]));
     assert_eq!(owner(&last), None);
 }
+
+fn build_selector(id: &ObjectId, address: u8, port: &serde_json::Value) -> CatalogResource {
+    let body = serde_json::json!({
+        "apiVersion": "isthmus.dev/v1", "kind": "ServiceSelector",
+        "metadata": {"name": id.name(), "namespace": id.namespace().as_str()},
+        "spec": {"selector": {"app": "pay"}, "accounts": ["pay"], "ports": [port],
+            "cluster": "eu-1", "clusterIPs": [format!("10.96.0.{address}")]},
+    });
+    CatalogResource::Object(ConfigObject {
+        id: id.clone(),
+        body: body.to_string().into(),
+        created_at: Timestamp(address.into()),
+        generation: address.into(),
+    })
+}
+
+fn build_selector_id(namespace: &str, name: &str) -> ObjectId {
+    ObjectId::new(
+        "ServiceSelector",
+        namespace.parse().unwrap(),
+        name,
+        "eu".parse().unwrap(),
+    )
+    .unwrap()
+}
+
+#[test]
+fn selector_is_packed_only_while_it_is_unused() {
+    let (own, port) = ("front".parse().unwrap(), serde_json::json!({"port": 80}));
+    let selectors = [("front", 1), ("shop", 2)]
+        .map(|(namespace, address)| build_selector(&build_selector_id(namespace, "pay"), address, &port));
+    let rule = ConfigObject {
+        id: ObjectId::new("DestinationRule", "shop".parse().unwrap(), "pay", "eu".parse().unwrap()).unwrap(),
+        body: r#"{"apiVersion": "networking.istio.io/v1", "kind": "DestinationRule",
+            "metadata": {"name": "pay", "namespace": "shop"}, "spec": {"host": "pay"}}"#
+            .into(),
+        created_at: Timestamp(1),
+        generation: 1,
+    };
+    let mut view = View::default();
+    for (update, unpacked) in [
+        (build_update(1, true, selectors.into(), Vec::new()), 1),
+        (
+            build_update(2, false, vec![CatalogResource::Object(rule.clone())], Vec::new()),
+            2,
+        ),
+        (
+            build_update(3, false, Vec::new(), vec![ResourceKey::Object(rule.id)]),
+            1,
+        ),
+    ] {
+        view = view.with_update(update);
+        view.pack_unused_services(&own);
+        assert_eq!(view.local_objects_of("ServiceSelector").count(), unpacked);
+        assert_eq!(view.cluster_ips().count(), 2);
+    }
+}
+
+/// Covers shared addresses, unreadable versions, removals and snapshots.
+#[test]
+fn packed_selectors_give_the_same_results_through_random_changes() {
+    let names = [
+        ("shop", "pay"),
+        ("shop", "pay-2"),
+        ("shop", "pay.eu-1"),
+        ("bank", "pay"),
+    ];
+    let ids = names.map(|(namespace, name)| build_selector_id(namespace, name));
+    let ports =
+        serde_json::json!([{"port": 80}, {"name": "", "port": 81}, {"name": "a\"b", "port": 80}, {"port": "x"}]);
+    let (own, service): (Namespace, ServiceName) = ("front".parse().unwrap(), "pay.shop".parse().unwrap());
+    let describe = |view: &View| {
+        let mut lines = Vec::from_iter(view.resources().map(|it| format!("{it:?}")));
+        lines.extend(view.selectors_of(&service).map(|it| format!("{it:?}")));
+        lines.extend(view.cluster_ips().map(|it| it.to_string()));
+        lines.extend(ids.iter().map(|id| format!("{:?}", view.object(id))));
+        lines.sort();
+        lines.extend((1..6_u8).map(|at| format!("{:?}", view.selector_by_cluster_ip([10, 96, 0, at].into()))));
+        lines
+    };
+    let (mut whole, mut packed) = (View::default(), View::default());
+    let mut random = fastrand::Rng::with_seed(1);
+    for revision in 1..500 {
+        let [changed, removed] = [(); 2].map(|()| &ids[random.usize(..ids.len())]);
+        let selector = build_selector(changed, random.u8(1..6), &ports[random.usize(..4)]);
+        let removed = Vec::from_iter((random.u8(..4) == 0).then(|| ResourceKey::Object(removed.clone())));
+        let update = build_update(revision, random.u8(..10) == 0, vec![selector], removed);
+        whole = whole.with_update(update.clone());
+        let before = packed;
+        packed = before.with_update(update);
+        packed.pack_unused_services(&own);
+        assert_eq!(describe(&packed), describe(&whole), "revision {revision}");
+        assert!(!packed.has_same_mesh_objects(&before) || describe(&packed) == describe(&before));
+    }
+}

@@ -8,8 +8,9 @@ use std::{
 use mesh::model::{CatalogResource, CatalogUpdate, ResourceKey};
 use proto::registry::v1 as pb;
 
-/// Maximum resources and bytes in one watch message: well below gRPC's 4 MiB maximum.
-const CHUNK_RESOURCES_MAX: usize = 2_000;
+/// A sidecar parses a whole message before it packs what it does not use, and keeps the buffer of the largest one.
+const CHUNK_RESOURCES_MAX: usize = 200;
+/// Well below gRPC's 4 MiB maximum.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Lazily splits an update into size-limited messages. The receiver applies them together after the last one.

@@ -326,7 +326,7 @@ fn large_update_is_split_into_chunks() {
     let mut fixture = WatchFixture::new();
     fixture.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
     let mut endpoints = Vec::new();
-    for n in 0..4_500 {
+    for n in 0..450 {
         endpoints.push(build_endpoint(&format!("ep-{n}"), "pay.shop", "us"));
     }
     fixture.apply_command(import_command(

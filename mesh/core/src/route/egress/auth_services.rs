@@ -1,17 +1,17 @@
 //! Egress guardrails for the connections that a proxy opens itself: to external authorization providers, and to JWT
 //! issuers for their keys. Deterministic, no I/O.
 
-use std::{net::IpAddr, sync::Arc};
+use std::net::IpAddr;
 
 use http::{Uri, uri::Scheme};
 
 use super::{EgressAddressFilter, canonicalize_host, guardrails::EgressGuardrails};
 use crate::{
-    model::{Namespace, ObjectId, Timestamp},
+    model::{Namespace, ObjectId, ServiceName, Timestamp},
     names::host::strip_service_suffix,
     route::ClientAttributes,
     rules::{
-        ParsedObject, Spec,
+        Spec,
         access::{ExtAuthzProvider, JwksSource, is_root_namespace},
     },
     view::View,
@@ -22,8 +22,8 @@ use crate::{
 pub struct AuthServiceEgress {
     namespace: Option<Namespace>,
     guardrails: EgressGuardrails,
-    /// The ServiceSelectors, whose Services are not external.
-    services: Vec<Arc<ParsedObject>>,
+    /// For its ServiceSelectors, whose Services are not external.
+    view: Option<Box<View>>,
     /// What root namespaces name is allowed, because they have the same authors as the guardrails.
     root_providers: Vec<Box<str>>,
     root_keys: Vec<JwksSource>,
@@ -40,9 +40,7 @@ impl AuthServiceEgress {
         if egress.guardrails.is_empty() {
             return egress;
         }
-        egress
-            .services
-            .extend(view.local_objects_of("ServiceSelector").cloned());
+        egress.view = Some(Box::new(view.clone()));
         let objects = ["ExternalAuthorization", "RequestAuthentication"].map(|kind| view.local_objects_of(kind));
         let objects = objects.into_iter().flatten();
         for parsed in objects.filter(|it| is_root_namespace(it.object.id.namespace())) {
@@ -87,10 +85,10 @@ impl AuthServiceEgress {
 
     /// Whether `host` is the proxy's own host or a Kubernetes Service.
     fn is_internal(&self, host: &str) -> bool {
-        let mut services = self.services.iter().filter_map(|parsed| parsed.rule.service_selector());
+        let Some(view) = &self.view else { return false };
         if let Ok(address) = canonicalize_host(host).parse::<IpAddr>() {
             let is_private = !EgressAddressFilter::default().allows(address);
-            return address.is_loopback() || is_private && services.any(|it| it.cluster_ips.contains(&address));
+            return address.is_loopback() || is_private && view.cluster_ips().any(|it| it == address);
         }
         let lower = host.to_ascii_lowercase();
         // A final dot skips the cluster's search domains, so `opa.shop.` is a name on the internet.
@@ -114,8 +112,11 @@ impl AuthServiceEgress {
         ) {
             return true;
         }
+        let Ok(service) = ServiceName::parse(&format!("{name}.{namespace}")) else {
+            return false;
+        };
         // While a headless Service has no pods, the resolver tries its short name on the internet.
-        let found = services.find(|it| it.service.name() == name && it.service.namespace().as_str() == namespace);
+        let found = view.selectors_of(&service).next();
         found.is_some_and(|it| !(may_be_public && it.cluster_ips.is_empty()))
     }
 }

@@ -7,6 +7,7 @@ use crate::{
     model::ObjectId,
     route::ClientAttributes,
     rules::{ParsedObject, Spec},
+    view::View,
 };
 
 /// Why a Sidecar applies to a client, in order of precedence.
@@ -32,7 +33,7 @@ pub(super) struct RegistryOnlyPolicy {
 impl RegistryOnlyPolicy {
     /// Returns the client's restriction, if it has one. `objects` are sorted by age. As in Istio, exactly one Sidecar
     /// applies, and it inherits nothing from wider ones.
-    pub(super) fn compile(objects: &[&Arc<ParsedObject>], client: &ClientAttributes) -> Option<Self> {
+    pub(super) fn compile(view: &View, objects: &[&Arc<ParsedObject>], client: &ClientAttributes) -> Option<Self> {
         let candidates = objects.iter().filter_map(|parsed| {
             let Spec::Sidecar(sidecar) = &parsed.rule else {
                 return None;
@@ -51,22 +52,14 @@ impl RegistryOnlyPolicy {
         if !is_registry_only {
             return None;
         }
-        let (mut service_addresses, mut entries) = (HashSet::new(), Vec::new());
-        for parsed in objects {
-            match &parsed.rule {
-                Spec::Selector(service) => service_addresses.extend(service.cluster_ips.iter().copied()),
-                Spec::Outside(entry)
-                    if !entry.address_blocks.is_empty() && client.is_in_namespaces(entry.clients.as_ref()) =>
-                {
-                    entries.push(Arc::clone(parsed));
-                }
-                _ => {}
-            }
-        }
+        let entries = objects.iter().copied().filter(|parsed| {
+            matches!(&parsed.rule, Spec::Outside(entry)
+                if !entry.address_blocks.is_empty() && client.is_in_namespaces(entry.clients.as_ref()))
+        });
         Some(Self {
             sidecar: sidecar.clone(),
-            service_addresses,
-            entries,
+            service_addresses: view.cluster_ips().collect(),
+            entries: entries.cloned().collect(),
         })
     }
 

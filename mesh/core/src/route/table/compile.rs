@@ -163,8 +163,7 @@ fn describe_skipped(id: &ObjectId, routes: &RouteSet, merged: &MergedRules) -> V
 /// Whether one of the service's virtual or cluster IPs is in these CIDR blocks.
 fn has_address_in_blocks(view: &View, entry: &ServiceEntry, blocks: &[IpRange]) -> bool {
     let Some(service) = &entry.service else { return false };
-    let selectors = view.objects().filter_map(|parsed| parsed.rule.service_selector());
-    let own = selectors.filter(|selector| selector.service == service.name);
+    let own = view.selectors_of(&service.name);
     let mut addresses = service.virtual_ips.iter().chain(own.flat_map(|it| &it.cluster_ips));
     addresses.any(|address| blocks.iter().any(|block| block.contains(*address)))
 }

@@ -59,7 +59,7 @@ impl Sidecar {
         }
         let coverage = EndpointCoverage::Of(Arc::new(self.services.clone()));
         self.view = self.view.with_update(whole.try_into().unwrap()).with_coverage(coverage);
-        self.view.pack_unused_services();
+        self.view.pack_unused_services(&parse_id("front"));
         true
     }
 }
