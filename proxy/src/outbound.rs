@@ -400,6 +400,7 @@ fn build_outbound_state(
         threads: deps.workers.count(),
         retry_ratio: settings.retry_ratio,
         backend_tls: upstream::backend_tls::BackendTlsTable::default(),
+        tier_metrics: upstream::tier_metrics::TierMetricsTable::new(&deps.metrics),
         health: Arc::clone(&health),
         metrics: deps.metrics.clone(),
         telemetry: Arc::clone(&deps.telemetry),

@@ -16,4 +16,5 @@ pub(crate) mod request;
 mod response_body;
 pub(crate) mod sampler;
 pub(crate) mod stall;
+pub(crate) mod tier_metrics;
 pub(crate) mod timeout;

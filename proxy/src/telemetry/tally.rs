@@ -45,6 +45,9 @@ const FAILURE_REASONS: [&str; 26] = [
     "other",
 ];
 const _: () = assert!(FAILURE_REASONS.len() < REASONS_MAX);
+/// A group spans about a power of ten, so the latencies of one service fall into few of them.
+const BUCKET_GROUPS: usize = 8;
+const GROUP_BUCKETS: usize = BUCKET_COUNT.div_ceil(BUCKET_GROUPS);
 
 /// Identifies reported traffic: the destination, and the client if it is not this proxy's workload.
 pub(super) type TrafficReportKey = (TrafficCallee, Option<TrafficCaller>);
@@ -53,8 +56,8 @@ pub(super) type TrafficReportKey = (TrafficCallee, Option<TrafficCaller>);
 #[derive(Debug)]
 pub(super) struct TrafficReportCounters {
     pub(super) key: TrafficReportKey,
-    /// Allocated by the first request. Every route has a pair for requests without an endpoint, which most never use.
-    latency_buckets: OnceLock<Box<[AtomicU32]>>,
+    /// Each group is allocated by its first request.
+    latency_buckets: [OnceLock<Box<[AtomicU32; GROUP_BUCKETS]>>; BUCKET_GROUPS],
     failed: [AtomicU32; FAILURE_REASONS.len()],
     pub(super) retries: AtomicU32,
     pub(super) spilled: AtomicU32,
@@ -70,7 +73,7 @@ impl TrafficReportCounters {
     pub(super) fn new(key: TrafficReportKey) -> Self {
         Self {
             key,
-            latency_buckets: OnceLock::new(),
+            latency_buckets: Default::default(),
             failed: Default::default(),
             retries: AtomicU32::new(0),
             spilled: AtomicU32::new(0),
@@ -82,10 +85,10 @@ impl TrafficReportCounters {
     }
 
     pub(super) fn count(&self, failure: Option<&str>, duration_us: u64) {
-        let buckets = self
-            .latency_buckets
-            .get_or_init(|| (0..BUCKET_COUNT).map(|_| AtomicU32::new(0)).collect());
-        buckets[usize::from(bucket_index(duration_us))].fetch_add(1, Ordering::Relaxed);
+        let bucket = usize::from(bucket_index(duration_us));
+        let allocate = || Box::new([const { AtomicU32::new(0) }; GROUP_BUCKETS]);
+        let group = self.latency_buckets[bucket / GROUP_BUCKETS].get_or_init(allocate);
+        group[bucket % GROUP_BUCKETS].fetch_add(1, Ordering::Relaxed);
         if let Some(reason) = failure {
             let at = FAILURE_REASONS.iter().position(|known| *known == reason);
             self.failed[at.unwrap_or(FAILURE_REASONS.len() - 1)].fetch_add(1, Ordering::Relaxed);
@@ -126,8 +129,10 @@ impl TrafficReportCounters {
             _ => count.swap(0, Ordering::Relaxed),
         };
         let mut times = LatencyHistogram::default();
-        for (class, count) in (0..).zip(self.latency_buckets.get().into_iter().flatten()) {
-            times.add_to_bucket(class, taken(count));
+        for (first, group) in (0_u16..).step_by(GROUP_BUCKETS).zip(&self.latency_buckets) {
+            for (class, count) in (first..).zip(group.get().into_iter().flat_map(|counts| counts.iter())) {
+                times.add_to_bucket(class, taken(count));
+            }
         }
         let failed = FAILURE_REASONS.iter().zip(&self.failed);
         let failed = failed.map(|(reason, count)| (Box::from(*reason), taken(count)));
@@ -218,6 +223,11 @@ mod tests {
         tally.count(Some("500"), u64::MAX);
         let (key, counts) = tally.take().expect("there is something");
         assert_eq!((key, counts.requests(), counts.failures()), (&callee, 2, 1));
+        let mut times = LatencyHistogram::default();
+        for duration_us in [700, u64::MAX] {
+            times.add_to_bucket(bucket_index(duration_us), 1);
+        }
+        assert_eq!(counts.times, times);
         assert_eq!(tally.take(), None);
     }
 }

@@ -87,7 +87,8 @@ struct TierHistory {
 /// A client's history of one service's locality tiers, used to detect recoveries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TierRecoveryTracker {
-    tiers: BTreeMap<TierKey, TierHistory>,
+    /// Boxed, because the smallest node of the map has room for eleven.
+    tiers: BTreeMap<TierKey, Box<TierHistory>>,
 }
 
 impl TierRecoveryTracker {

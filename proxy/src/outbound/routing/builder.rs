@@ -24,10 +24,11 @@ use crate::{
             backend_tls::BackendTlsTable,
             dial::{TrackedGateway, UpstreamEndpoint},
             direct::DirectUpstream,
-            endpoint::{LoadBalancer, LocalityTierMetrics, RouteEndpoint, RouteTier},
+            endpoint::{LoadBalancer, RouteEndpoint, RouteTier},
             health::HealthTracker,
             outlier_detection::{self, OutlierDetector},
             pool::EndpointPool,
+            tier_metrics::TierMetricsTable,
         },
     },
     telemetry::ProxyTelemetry,
@@ -67,6 +68,7 @@ pub(crate) struct RouteBuilder {
     pub(crate) backend_tls: BackendTlsTable,
     pub(crate) health: Arc<HealthTracker>,
     pub(crate) metrics: MetricsRegistry,
+    pub(crate) tier_metrics: Arc<TierMetricsTable>,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
 }
 
@@ -287,7 +289,7 @@ impl RouteBuilder {
         let reserve = endpoints(&plan.reserve);
         let absent = is_hashed.then(|| plan.absent_session_owners(query));
         let mut absent = absent.into_iter().flatten();
-        let mut tiers = Vec::new();
+        let mut tiers = Vec::with_capacity(plan.tiers.len());
         for (tier, rank) in plan.tiers.iter().zip(overflow_ranks) {
             let absent = absent.next().into_iter().flatten();
             tiers.push(RouteTier::new(
@@ -365,10 +367,6 @@ impl RouteBuilder {
             {
                 *pools = (0..self.threads).map(new_pool).collect();
             }
-            let region = &endpoint.locality.region;
-            let metrics = cache.metrics.entry((service.clone(), tier.clone()));
-            let metrics =
-                metrics.or_insert_with(|| Arc::new(LocalityTierMetrics::new(&self.metrics, service, region, tier)));
             Arc::new(RouteEndpoint {
                 upstream: Arc::new(UpstreamEndpoint {
                     endpoint: Arc::clone(endpoint),
@@ -383,7 +381,7 @@ impl RouteBuilder {
                     outliers: outliers.clone(),
                 }),
                 pools: Arc::clone(pools),
-                metrics: Arc::clone(metrics),
+                metrics: self.tier_metrics.get(service, &endpoint.locality.region, tier),
                 edge: self
                     .telemetry
                     .outbound_metrics(service, target.protocol, Some(endpoint)),

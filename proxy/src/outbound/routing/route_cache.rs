@@ -1,5 +1,4 @@
-//! State that outlives route rebuilds: endpoint and gateway health, connection pools, traffic policy counters and
-//! metrics.
+//! State that outlives route rebuilds: endpoint and gateway health, connection pools and traffic policy counters.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -17,7 +16,6 @@ use crate::outbound::{
     policy::traffic_policy::TrafficPolicyState,
     upstream::{
         dial::{GatewayUsage, TrackedGateway},
-        endpoint::LocalityTierMetrics,
         health::EndpointStats,
         pool::EndpointPool,
     },
@@ -33,7 +31,6 @@ pub(crate) struct RouteCache {
     pub(crate) pools: HashMap<(EndpointId, u16), Arc<[Arc<EndpointPool>]>>,
     /// The history of locality tier weights, per service and subset.
     pub(crate) memory: HashMap<(ServiceName, Option<Arc<str>>), TierRecoveryTracker>,
-    pub(crate) metrics: HashMap<(ServiceName, TierKey), Arc<LocalityTierMetrics>>,
     pub(crate) steering: HashMap<RouteTarget, RouteSteering>,
     /// The services that a drill injected faults into at the last refresh.
     pub(crate) faulted: Vec<ServiceName>,

@@ -43,7 +43,7 @@ pub(crate) struct RouteSteering {
     samplers: HashMap<EndpointId, Arc<OutcomeSampler>>,
     tiers: Vec<TierKey>,
     /// The share of each tier that has a usable endpoint, and one of those.
-    shares: BTreeMap<TierKey, (f64, EndpointId)>,
+    shares: Box<[(TierKey, (f64, EndpointId))]>,
     /// The route's request count when it last changed, and when that was.
     requests: (u64, MonotonicTime),
     requests_per_second: f64,
@@ -96,11 +96,12 @@ impl RouteSteering {
     pub(crate) fn set_plan(&mut self, plan: &FailoverPlan, view: &View, is_hashed: bool) {
         self.controller.set_plan(plan, view, is_hashed);
         self.tiers.clone_from(&plan.order);
-        self.shares.clear();
+        let mut shares = BTreeMap::new();
         for tier in &plan.tiers {
-            let unused = (0.0, tier.candidates[0].endpoint.id.clone());
-            self.shares.entry(tier.key.clone()).or_insert(unused).0 += tier.share;
+            let unused = (0.0_f64, tier.candidates[0].endpoint.id.clone());
+            shares.entry(tier.key.clone()).or_insert(unused).0 += tier.share;
         }
+        self.shares = shares.into_iter().collect();
         self.is_changed = false;
     }
 

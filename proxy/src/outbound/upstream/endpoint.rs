@@ -3,54 +3,19 @@
 use std::sync::Arc;
 
 use mesh::{
-    model::{Endpoint, RegionId, ServiceName},
-    ops::MetricsRegistry,
+    model::Endpoint,
     route::{
-        TierKey,
         balance::{self, BalancedEndpoint, EndpointStanding},
         eject::MonotonicTime,
         pick::EndpointLoad,
     },
 };
-use metrics::Counter;
 
-use super::{dial::UpstreamEndpoint, pool::EndpointPool, sampler::OutcomeSampler};
-use crate::{http::classes::StatusClassCounters, telemetry::EdgeMetrics};
+use super::{dial::UpstreamEndpoint, pool::EndpointPool, sampler::OutcomeSampler, tier_metrics::LocalityTierMetrics};
+use crate::telemetry::EdgeMetrics;
 
 pub(crate) type LoadBalancer = balance::LoadBalancer<RouteEndpoint>;
 pub(crate) type RouteTier = balance::RouteTier<RouteEndpoint>;
-
-/// Counters of requests to one service in one locality tier, by status class.
-pub(crate) struct LocalityTierMetrics {
-    pub(crate) classes: StatusClassCounters,
-    /// Attempts that got no response.
-    pub(crate) failed: Counter,
-}
-
-impl LocalityTierMetrics {
-    pub(crate) fn new(metrics: &MetricsRegistry, service: &ServiceName, region: &RegionId, tier: &TierKey) -> Self {
-        let tier = match tier {
-            TierKey::Zone => "zone",
-            TierKey::Region => "region",
-            TierKey::Peer(_) => "peer",
-        };
-        let (service, region) = (service.to_string(), region.to_string());
-        let counter = |code: &str| {
-            let help = "attempts by service, region and tier of the endpoint, and status class";
-            let labels = [
-                ("service", &*service),
-                ("region", &region),
-                ("tier", tier),
-                ("code", code),
-            ];
-            metrics.counter("isthmus_outbound_requests_total", help, &labels)
-        };
-        Self {
-            classes: StatusClassCounters::new(counter),
-            failed: counter("failed"),
-        }
-    }
-}
 
 /// An endpoint in a route, with its connection pools and weight.
 pub(crate) struct RouteEndpoint {

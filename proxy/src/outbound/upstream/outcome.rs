@@ -121,7 +121,7 @@ pub(crate) fn record_failed_attempt(health: &HealthTracker, endpoint: &RouteEndp
         | AttemptError::TimedOut(_)
         | AttemptError::PerTryTimeout(_) => {}
     }
-    endpoint.metrics.failed.increment(1);
+    endpoint.metrics.count_failure();
 }
 
 #[cfg(test)]

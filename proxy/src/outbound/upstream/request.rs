@@ -101,7 +101,7 @@ impl UpstreamResponse {
             self.began = None;
             return SampledAttempt::finish(&mut self.sample, AttemptOutcome::Ignored);
         }
-        endpoint.metrics.classes.count(self.head.status);
+        endpoint.metrics.count_response(self.head.status);
         if let Some(gateway) = self.guards.0.gateway() {
             health.record_success(&gateway.stats, began);
         }

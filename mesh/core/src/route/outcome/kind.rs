@@ -74,7 +74,7 @@ pub(super) struct UsualLatency {
 
 /// The usual latency of each kind of request that has succeeded on a route.
 #[derive(Clone, Debug, Default)]
-pub(super) struct UsualLatencies(BTreeMap<RequestKind, UsualLatency>);
+pub(super) struct UsualLatencies(BTreeMap<RequestKind, Box<UsualLatency>>);
 
 impl UsualLatencies {
     /// Returns the kind under which requests of `kind` are judged.
@@ -86,16 +86,18 @@ impl UsualLatencies {
     }
 
     pub(super) fn get(&self, kind: RequestKind) -> Option<&UsualLatency> {
-        self.0.get(&self.resolve(kind))
+        self.0.get(&self.resolve(kind)).map(Box::as_ref)
     }
 
     pub(super) fn learn(&mut self, kind: RequestKind, wait: Duration, now: MonotonicTime) {
         let wait = wait.max(Duration::from_millis(1));
-        let usual = self.0.entry(self.resolve(kind)).or_insert(UsualLatency {
-            typical: wait,
-            tail: wait,
-            responses: 0,
-            updated: now,
+        let usual = self.0.entry(self.resolve(kind)).or_insert_with(|| {
+            Box::new(UsualLatency {
+                typical: wait,
+                tail: wait,
+                responses: 0,
+                updated: now,
+            })
         });
         let elapsed = now.saturating_sub(usual.updated);
         usual.responses = usual.responses.saturating_add(1);

@@ -185,7 +185,7 @@ impl<'a> TunnelConnector<'a> {
                 })
             }
             Err(error) => {
-                endpoint.metrics.failed.increment(1);
+                endpoint.metrics.count_failure();
                 self.last_error = error.to_string();
                 None
             }
@@ -271,7 +271,7 @@ impl<'a> TunnelConnector<'a> {
                     health.record_success(&upstream.stats, tunnel.began);
                     let latency = upstream.stats.last_response_at().saturating_sub(tunnel.began);
                     tunnel.in_flight.record_latency(latency);
-                    tunnel.endpoint.metrics.classes.count(StatusCode::OK);
+                    tunnel.endpoint.metrics.count_response(StatusCode::OK);
                     tunnel.early_bytes = early.byte_count();
                     self.attempts.record_spillover();
                     self.attempts.shed_attempts = 0;
@@ -305,7 +305,7 @@ impl<'a> TunnelConnector<'a> {
                 }
             };
             SampledAttempt::finish(&mut tunnel.sample, AttemptOutcome::Ignored);
-            tunnel.endpoint.metrics.failed.increment(1);
+            tunnel.endpoint.metrics.count_failure();
             self.last_error = format!("endpoint {}: {reason}", upstream.endpoint.id);
             if !may_retry {
                 return Err(OutboundError::unreachable(&self.route.label, &self.last_error));
