@@ -67,8 +67,10 @@ class Lab(Mesh):
         table = f'[ingress]\ngateway = "{GATEWAY}"\ncertificates = "{self.directory / "secrets"}"\n{settings}'
         return self.start_ingress("eu", GATEWAY, NAMESPACE, f"{top_level}\n{table}")
 
-    def start_haproxy(self, name: str, port: int, sections: str) -> Daemon:
-        return self.start_program(f"{name}.cfg", port, f"{HAPROXY_DEFAULTS}{sections}\n", "haproxy", "-db", "-f")
+    def start_haproxy(self, name: str, port: int, sections: str, *options: str) -> Daemon:
+        return self.start_program(
+            f"{name}.cfg", port, f"{HAPROXY_DEFAULTS}{sections}\n", "haproxy", *options, "-db", "-f"
+        )
 
     def start_fast_application(self, body: str) -> tuple[Daemon, int]:
         """Starts a server that reads a request and responds with `body`. Returns its port too."""

@@ -90,7 +90,7 @@ FIGURES: dict[str, tuple[Callable[[Lab, float], Iterator[Row]], list[str]]] = {
     "failover": (failover.measure_failover, ["haproxy"]),
     "changes": (routes.measure_changes, ["haproxy"]),
     "new-route": (routes.measure_new_route, ["haproxy"]),
-    "memory": (routes.measure_memory, ["haproxy"]),
+    "memory": (routes.measure_memory, ["haproxy", "envoy"]),
     "cpu": (cpu.measure_cpu, ["haproxy", "h2load", "envoy"]),
     "connections": (connections.measure_connections, ["haproxy", "h2load"]),
     "upload": (upload.measure_upload, ["envoy"]),

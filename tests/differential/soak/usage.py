@@ -14,14 +14,16 @@ TOLERANCES = {"memory KiB": (512, 0.05), "descriptors": (4, 0.0), "threads": (2,
 
 
 def sample_usage(daemon: Daemon) -> dict[str, int]:
+    return sample_process(daemon.pid) | {"tasks": int(read_metric(daemon, "isthmus_tasks"))}
+
+
+def sample_process(pid: int) -> dict[str, int]:
     """Memory is anonymous memory: the kernel loads and drops the pages of the binary as it likes."""
-    pid = daemon.pid
     status = dict(re.findall(r"^(\w+):\s+(\d+)", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE))
     return {
         "memory KiB": int(status["RssAnon"]) + int(status["VmSwap"]),
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
         "threads": int(status["Threads"]),
-        "tasks": int(read_metric(daemon, "isthmus_tasks")),
     }
 
 

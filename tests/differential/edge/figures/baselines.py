@@ -1,9 +1,10 @@
 """HAProxy and Envoy with the duty of the ingress, on one thread.
 
 They terminate TLS, normalize the path, route by host and path, replace the forwarding headers and the request ID, and
-forward by HTTP/2 over mutual TLS to a sidecar.
+forward by HTTP/2 over mutual TLS to a sidecar. Each service has a path prefix, a backend and connections of its own.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from differential.edge.certificates import KeyPair
@@ -29,20 +30,22 @@ class Sidecar:
     pair: KeyPair
 
 
-def start_sidecar(lab: Lab, application_port: int) -> Sidecar:
+def start_sidecar(lab: Lab, application_port: int, connections: int = 4000) -> Sidecar:
     port, pair = allocate_port(), lab.authority.issue(lab.directory / "workload", "workload.example")
     sections = f"""listen inbound
         bind 127.0.0.1:{port} ssl crt {pair.bundle} ca-file {lab.authority.file} verify required alpn h2
         http-reuse always
         server application 127.0.0.1:{application_port}"""
-    lab.start_haproxy("sidecar", port, sections)
+    lab.start_haproxy("sidecar", port, sections, "-n", str(connections))
     return Sidecar(port, pair)
 
 
-def start_haproxy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemon:
+def start_haproxy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar, services: Sequence[str] = ("pay",)) -> Daemon:
     mutual_tls = f"ssl crt {sidecar.pair.bundle} ca-file {lab.authority.file} verify required alpn h2"
     sections = f"""global
         expose-experimental-directives
+        tune.pool-low-fd-ratio 90
+        tune.pool-high-fd-ratio 95
     frontend public
         bind 127.0.0.1:{port} ssl crt {site.bundle} strict-sni alpn h2,http/1.1
         http-request normalize-uri percent-decode-unreserved
@@ -51,11 +54,14 @@ def start_haproxy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemo
         http-request set-header x-forwarded-for %[src]
         http-request set-header x-forwarded-proto https
         http-request set-header x-forwarded-host %[req.hdr(host)]
-        http-request set-header x-request-id %[uuid()]
-        use_backend pay if {{ req.hdr(host),field(1,:) -i {SHOP} }} {{ path_beg /pay }}
-    backend pay
-        http-reuse always
-        server sidecar 127.0.0.1:{sidecar.port} {mutual_tls}"""
+        http-request set-header x-request-id %[uuid()]"""
+    for name in services:
+        sections += f"\nuse_backend {name} if {{ req.hdr(host),field(1,:) -i {SHOP} }} {{ path_beg /{name} }}"
+    for name in services:
+        sections += f"""
+        backend {name}
+            http-reuse always
+            server sidecar 127.0.0.1:{sidecar.port} {mutual_tls} pool-purge-delay 1h"""
     return lab.start_haproxy("haproxy", port, sections)
 
 
@@ -65,9 +71,12 @@ def build_pair_socket(side: str, pair: KeyPair, **context: object) -> Json:
     return build_tls_socket(side, common_tls_context=common)
 
 
-def start_envoy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemon:
-    route = {"match": {"prefix": "/pay"}, "route": {"cluster": "pay", "append_x_forwarded_host": True}}
-    routes = build_route_config(SHOP, route)
+def start_envoy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar, services: Sequence[str] = ("pay",)) -> Daemon:
+    rules = [
+        {"match": {"prefix": f"/{name}"}, "route": {"cluster": name, "append_x_forwarded_host": True}}
+        for name in services
+    ]
+    routes = build_route_config(SHOP, *rules)
     chain = {
         "filter_chain_match": {"server_names": [SHOP]},
         "transport_socket": build_pair_socket("Downstream", site, alpn_protocols=["h2", "http/1.1"]),
@@ -76,5 +85,7 @@ def start_envoy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemon:
     listener = build_listener("127.0.0.1", port, chain) | {"listener_filters": [TLS_INSPECTOR]}
     roots = {"trusted_ca": {"filename": str(lab.authority.file)}}
     tls = build_pair_socket("Upstream", sidecar.pair, alpn_protocols=["h2"], validation_context=roots)
-    cluster = build_cluster("pay", "127.0.0.1", [sidecar.port], http2=True) | {"transport_socket": tls}
-    return start_static_envoy(lab, port, [listener], [cluster])
+    clusters = [
+        build_cluster(name, "127.0.0.1", [sidecar.port], http2=True) | {"transport_socket": tls} for name in services
+    ]
+    return start_static_envoy(lab, port, [listener], clusters)

@@ -20,8 +20,8 @@ REQUESTS_PER_HANDSHAKE = 50
 class Probe:
     """Sends one request at a time to the ingress, on one connection."""
 
-    def __init__(self, lab: Lab) -> None:
-        self._connection = http.client.HTTPSConnection(SHOP, context=lab.build_client_context(), timeout=30)
+    def __init__(self, lab: Lab, port: int = 443) -> None:
+        self._connection = http.client.HTTPSConnection(SHOP, port, context=lab.build_client_context(), timeout=30)
 
     def fetch(self, path: str) -> http.client.HTTPResponse:
         self._connection.request("GET", path)

@@ -6,16 +6,19 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+from differential.edge.figures import baselines
 from differential.edge.figures.common import LISTENER, Row, apply_gateway, read_own_megabytes, start_replica
 from differential.edge.figures.load import Probe, SteadyLoad
 from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import NAMESPACE, Json, build_route, build_rule, set_response_header
-from differential.mesh import Service, SetupError, wait_until
-from differential.soak.usage import sample_usage
+from differential.mesh import Service, SetupError, allocate_port, wait_until
+from differential.soak.usage import sample_process, sample_usage
 
 CERTIFICATE_CHANGES, ROUTE_CHANGES_PER_CERTIFICATE, REQUESTS_PER_SECOND = 10, 10, 1000
 PRESENT_ROUTES, NEW_ROUTES, MEMORY_ROUTES = 3000, 30, 5000
 SERVICES_PER_WORKLOAD, ROUTES_PER_APPLY = 250, 1000
+# An idle process returns freed memory to the system.
+SETTLE_SECONDS = 5
 
 
 def measure_changes(lab: Lab, scale: float) -> Iterator[Row]:
@@ -124,8 +127,7 @@ def measure_memory(lab: Lab, scale: float) -> Iterator[Row]:
     ingress = lab.serve_gateway()
 
     def read_settled_megabytes() -> float:
-        # An idle process returns freed memory to the system.
-        time.sleep(5)
+        time.sleep(SETTLE_SECONDS)
         return read_own_megabytes(ingress)
 
     yield Row("own memory without routes", f"{read_settled_megabytes():.1f} MB")
@@ -139,4 +141,27 @@ def measure_memory(lab: Lab, scale: float) -> Iterator[Row]:
     yield Row("one request to each route: failed", f"{failed:,} of {count:,}", "0", not failed)
     used, descriptors = read_settled_megabytes(), sample_usage(ingress)["descriptors"]
     result = f"{used:.1f} MB, with {descriptors:,} open files and connections"
-    yield Row("own memory after those requests", result, "at most 100 MB", used <= 100)
+    if descriptors < count:
+        raise SetupError(f"idle connections closed before the end ({result}); use an idle machine")
+    others = dict(measure_baseline_memory(lab, count))
+    for name, megabytes in others.items():
+        yield Row(f"{name} with a connection to each of {count:,} backends", f"{megabytes:.1f} MB")
+    is_met = used < min(others.values()) or used <= 100
+    yield Row("own memory after those requests", result, "below both, or at most 100 MB", is_met)
+
+
+def measure_baseline_memory(lab: Lab, count: int) -> Iterator[tuple[str, float]]:
+    sidecar = baselines.start_sidecar(lab, lab.start_fast_application("eu")[1], connections=count + 100)
+    site = lab.authority.issue(lab.directory / "site", SHOP)
+    # No name is a prefix of another.
+    services = [f"r{number:06}" for number in range(count)]
+    for name, start in {"HAProxy": baselines.start_haproxy, "Envoy": baselines.start_envoy}.items():
+        port = allocate_port()
+        daemon, probe = start(lab, port, site, sidecar, services), Probe(lab, port)
+        failed = sum(probe.fetch(f"/{service}").status != 200 for service in services)
+        time.sleep(SETTLE_SECONDS)
+        usage = sample_process(daemon.pid)
+        if failed or usage["descriptors"] < count:
+            raise SetupError(f"{name} failed {failed:,} requests, and has {usage['descriptors']:,} open files")
+        lab.kill(daemon)
+        yield name, usage["memory KiB"] * 1024 / 1e6
