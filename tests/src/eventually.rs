@@ -7,6 +7,8 @@ use mesh::runtime::clock;
 /// A generous timeout for a busy machine. Passing tests never wait this long.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
+/// Short enough to see a state that lasts for one of the daemons' one-second reports.
+const POLL_MAX: Duration = Duration::from_millis(400);
 
 /// The result of a polled condition: a `bool`, or a `Result` whose error describes what was observed.
 pub trait ConditionResult {
@@ -39,6 +41,7 @@ pub async fn eventually_within<M: ConditionResult>(
 ) -> Duration {
     let begun = clock::now();
     loop {
+        let polled = clock::now();
         let Some(seen) = condition().await.failure_reason() else {
             return begun.elapsed();
         };
@@ -46,7 +49,8 @@ pub async fn eventually_within<M: ConditionResult>(
             begun.elapsed() < test_timeout,
             "not within {test_timeout:?}: {what}{seen}"
         );
-        tokio::time::sleep(POLL).await;
+        // A condition that runs a command would otherwise take a whole core from the daemons that it waits for.
+        tokio::time::sleep((polled.elapsed() * 2).clamp(POLL, POLL_MAX)).await;
     }
 }
 
