@@ -1,5 +1,7 @@
 //! End-to-end tests of the whole federation, one behavior per file. They share one binary, because linking each
 //! separately is slow.
+//!
+//! Those marked "real time" measure traffic for a fixed time, or race a lease. They run with `--ignored`, as in CI.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test stops where it fails")]
 
 mod stories {

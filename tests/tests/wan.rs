@@ -1,5 +1,5 @@
-//! The most important scenarios of the WAN lab. The bars are looser than the scoreboard's and apply only to the end of a run,
-//! so that they hold for a debug binary on a busy machine.
+//! The most important scenarios of the WAN lab, in virtual time and, with `--ignored`, in real time. The bars in real time
+//! are looser than the scoreboard's and apply only to the end of a run, so that they hold for a debug binary.
 
 use std::{sync::LazyLock, thread::available_parallelism};
 
@@ -67,6 +67,7 @@ fn assert_checks(scenario: &Scenario, checks: &[Check]) {
 }
 
 #[test]
+#[ignore = "real time"]
 fn healthy_service_sends_no_request_across_regions() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario(
@@ -77,18 +78,21 @@ fn healthy_service_sends_no_request_across_regions() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn traffic_leaves_a_region_whose_application_hangs() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("hang", 20, &[FailedPercent.at_most(5.0).after(10)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn traffic_leaves_a_region_that_fails_some_requests() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("errors-15", 25, &[FailedPercent.at_most(5.0).after(15)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn overload_spills_and_keeps_local_capacity_in_use() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [
@@ -99,6 +103,7 @@ fn overload_spills_and_keeps_local_capacity_in_use() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn errors_in_every_region_neither_move_nor_multiply_traffic() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [
@@ -110,24 +115,28 @@ fn errors_in_every_region_neither_move_nor_multiply_traffic() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn traffic_leaves_a_region_whose_grpc_calls_fail() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("grpc-unavailable", 10, &[FailedPercent.at_most(5.0).after(6)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn spillover_passes_two_full_regions() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("declared-full", 6, &[FailedPercent.at_most(5.0)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn sessions_stay_on_a_healthy_replica_when_another_dies() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("sticky-sessions", 8, &[SessionsMoved(1).at_most(0.0)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn excluded_region_receives_no_request_during_a_failover() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [
@@ -139,6 +148,7 @@ fn excluded_region_receives_no_request_during_a_failover() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn same_mesh_peers_accept_a_cluster_local_principal_after_a_failover() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [
@@ -149,6 +159,7 @@ fn same_mesh_peers_accept_a_cluster_local_principal_after_a_failover() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn quiet_client_follows_a_busy_one_out_of_a_hung_region() {
     require!(NetworkNamespace, Tool("ip"));
     // By itself, the client would lose most of these eight requests.
@@ -157,6 +168,7 @@ fn quiet_client_follows_a_busy_one_out_of_a_hung_region() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn failover_takes_only_the_room_that_the_refuge_has() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [
@@ -167,24 +179,28 @@ fn failover_takes_only_the_room_that_the_refuge_has() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn traffic_leaves_a_region_whose_bodies_hang() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("body-hangs", 10, &[FailedPercent.at_most(5.0).after(5)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn traffic_leaves_a_region_that_resets_grpc_streams() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("body-cut-grpc", 8, &[FailedPercent.at_most(5.0).after(4)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn failure_at_the_end_of_a_chain_is_retried_at_one_hop_only() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("chain-5", 6, &[Executions.at_most(3.0)]);
 }
 
 #[test]
+#[ignore = "real time"]
 fn slow_request_starves_no_replica() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario(
@@ -195,6 +211,7 @@ fn slow_request_starves_no_replica() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn quiet_clients_leave_a_hung_region_together() {
     require!(NetworkNamespace, Tool("ip"));
     // By themselves, they would lose most of these 20 requests.
@@ -294,6 +311,7 @@ fn guests_find_the_room_of_a_refuge_whatever_their_timing() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn drill_report_counts_the_requests_of_all_regions() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [Output(ExitCode).at_most(0.0), Output(ReportError).at_most(5.0)];
@@ -301,6 +319,7 @@ fn drill_report_counts_the_requests_of_all_regions() {
 }
 
 #[test]
+#[ignore = "real time"]
 fn every_tool_names_a_hang_and_is_quiet_about_long_polls() {
     require!(NetworkNamespace, Tool("ip"));
     assert_tools("hang");

@@ -134,6 +134,7 @@ async fn route_that_ends_failover_is_named_beforehand() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn diversion_of_an_idle_proxy_is_no_finding() {
     let (world, [here, _there, web]) = start_two_regions().await;
     let (west, application) = (world.west_region(), here.application.as_ref().unwrap());

@@ -139,6 +139,7 @@ async fn run_drill_despite_failures(region: &InProcessRegion, flag: &str) -> Str
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn failover_drill_continues_without_slo_guards_or_if_slo_was_already_violated() {
     let (world, [here, there, web]) = start_two_regions().await;
     apply_slo(world.west_region()).await;
@@ -162,6 +163,7 @@ async fn failover_drill_continues_without_slo_guards_or_if_slo_was_already_viola
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn slo_guard_set_in_dashboard_aborts_failover_drill() {
     let (world, [_here, there, web]) = start_two_regions().await;
     there.application.as_ref().unwrap().fail_every_nth(4);
@@ -183,6 +185,7 @@ async fn slo_guard_set_in_dashboard_aborts_failover_drill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn evacuation_ends_on_request_or_lease_expiry() {
     let (world, [_here, _there, web]) = start_two_regions().await;
     let admin = world.west_region().connect_admin().await;

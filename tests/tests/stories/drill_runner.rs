@@ -40,6 +40,7 @@ async fn wait_for_run(region: &LabRegion, id: &str, what: &str, is_expected: imp
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn drill_outlasts_its_leader_and_ends_by_itself_without_a_registry() {
     let dir = tempfile::tempdir().unwrap();
     let spec = LabSpec {

@@ -35,6 +35,7 @@ async fn expect_outcome(west: &InProcessRegion, flags: &str, outcome: &str) -> V
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn drill_succeeds_only_if_traffic_moved_and_was_served() {
     let (world, [_here, _there, web]) = start_two_regions().await;
     let west = world.west_region();

@@ -157,6 +157,7 @@ async fn wait_for_remote_endpoint(admin: SocketAddr) {
 }
 
 #[tokio::test]
+#[ignore = "real time"]
 async fn no_request_fails_during_changes_or_when_local_backends_hang_or_die() {
     let directory = tempfile::tempdir().unwrap();
     let mut lab = start_lab(directory.path(), &["eu", "us"]).await;

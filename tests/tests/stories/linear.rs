@@ -16,6 +16,7 @@ fn list_network_bridges() -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn region_is_linearizable_under_faults_in_private_network() {
     test_support::require!(NetworkNamespace, LoopDevice, Tool("ip"), Tool("mkfs.ext4"));
     let target = find_isthmus_binary().parent().unwrap().join("linear-runs");

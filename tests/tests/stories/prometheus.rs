@@ -8,6 +8,7 @@ mod tools;
 use mesh::MonitoredMesh;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn tool_and_dashboard_queries_match_sent_requests() {
     test_support::require!(Tool("prometheus"));
     let mesh = MonitoredMesh::start().await;

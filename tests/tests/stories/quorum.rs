@@ -12,6 +12,7 @@ const LOSS: Duration = Duration::from_secs(15);
 const LINES_MAX: usize = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn quorum_loss_is_logged_once_without_raft_noise() {
     let dir = tempfile::tempdir().unwrap();
     let spec = LabSpec {

@@ -68,6 +68,7 @@ async fn call_at_rate(web: &TestSidecar, rate: f64, until: Instant) -> RateLimit
 
 /// Three unevenly loaded replicas in two zones, and two callers with a limit each. The leader is killed midway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn replicas_share_a_callers_rate_limit() {
     let world = TestFederation::start_registry("west", 3).await;
     let region = world.west_region();
@@ -216,6 +217,7 @@ async fn istio_envoy_filter_rate_limits_are_enforced() {
 
 /// One proxy sends half the limit and four others of its tenant are idle, while components fail in turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn tenant_below_limit_is_never_rejected_during_failures() {
     let world = TestFederation::start_registry("west", 1).await;
     let region = world.west_region();
@@ -245,6 +247,7 @@ async fn tenant_below_limit_is_never_rejected_during_failures() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn tenant_limit_is_shared_across_regions_and_spares_other_tenants() {
     let world = TestFederation::start_peered(["west", "east"]).await;
     let (mut acme, mut workloads) = (Vec::new(), Vec::new());

@@ -153,6 +153,7 @@ async fn wait_for_rollout_state(region: &InProcessRegion, what: &str, is: impl F
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn good_version_is_promoted_across_leader_loss_and_bad_one_is_rolled_back() {
     let world = TestFederation::start_registry("west", 3).await;
     let region = world.west_region();

@@ -135,6 +135,7 @@ async fn start_test_regions(dir: &Path) -> LocalFederation {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn hung_endpoint_gateway_or_region_causes_almost_no_failures() {
     let dir = tempfile::tempdir().unwrap();
     let mut lab = Box::pin(start_test_regions(dir.path())).await;

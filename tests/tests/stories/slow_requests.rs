@@ -21,6 +21,7 @@ const BYTES: usize = 120 * 16 * 1024;
 const EJECTIONS: &str = "isthmus_outbound_ejections_total";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real time"]
 async fn upload_client_stream_and_long_poll_may_take_a_minute() {
     let world = TestFederation::start_peered(["west", "east"]).await;
     let plan = |location: &str| {

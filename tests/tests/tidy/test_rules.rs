@@ -9,6 +9,10 @@ const TIMEOUT_SECONDS_MIN: u64 = 20;
 /// Paths exempt from the rules for tests: benchmarks measure time, the simulation and the fuzz targets use virtual
 /// time, and the rules' own files quote what they reject.
 const EXEMPT: [&str; 4] = ["tests/benches/", "tests/src/sim", "tests/src/fuzz", "tests/tests/tidy"];
+/// Marks a scenario that `cargo test` leaves to a second command.
+const REAL_TIME: &str = "#[ignore = \"real time\"]";
+/// The test targets that `.ci/run` also runs with `--ignored`.
+const REAL_TIME_TARGETS: [&str; 2] = ["tests/tests/stories/", "tests/tests/wan.rs"];
 
 /// Applies `rule` to every function of test code.
 fn find_rule_violations(rule: fn(&SourceFunction<'_>) -> Vec<String>) -> Vec<String> {
@@ -38,7 +42,8 @@ fn is_test(function: &SourceFunction<'_>) -> bool {
 fn find_test_skips(function: &SourceFunction<'_>) -> Vec<String> {
     let mut found = Vec::new();
     // `#[ignore]` is allowed on functions that write golden files on request, since they are not tests.
-    if function.header.contains("#[ignore") && !function.header.contains("#[ignore = \"writes ") {
+    let is_allowed = function.header.contains("#[ignore = \"writes ") || function.header.contains(REAL_TIME);
+    if function.header.contains("#[ignore") && !is_allowed {
         found.push("#[ignore]".to_owned());
     }
     for (at, line) in function.lines.iter().enumerate() {
@@ -144,6 +149,17 @@ fn tests_skip_only_through_require() {
         "a test that needs root or a tool begins with test_support::require!; no other test is ignored or returns early",
         &find_rule_violations(find_test_skips),
     );
+}
+
+#[test]
+fn real_time_scenarios_are_where_ci_runs_them() {
+    let mut misplaced = Vec::new();
+    for (name, text) in read_source_files(".rs") {
+        if text.contains(REAL_TIME) && !REAL_TIME_TARGETS.iter().any(|target| name.starts_with(target)) {
+            misplaced.push(name);
+        }
+    }
+    assert_no_violations("CI runs ignored tests only in `stories` and `wan`", &misplaced);
 }
 
 #[test]
