@@ -9,6 +9,10 @@ default:
 verify:
     .ci/run
 
+# Runs the scenarios in real time that `cargo test` leaves out; needs an idle machine, and root for the WAN lab.
+real-time *FILTERS:
+    cargo test --workspace --no-fail-fast --test stories --test wan -- --ignored {{FILTERS}}
+
 # Formats the code and applies clippy's automatic fixes.
 fix:
     cargo fmt --all
