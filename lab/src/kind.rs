@@ -14,6 +14,7 @@ mod load_report;
 mod manifest;
 mod namespace;
 mod pod;
+mod prerequisites;
 mod settings;
 mod stories;
 mod story;
@@ -26,8 +27,8 @@ use mesh::runtime::clock;
 
 pub use self::fault::ClusterFault;
 use self::{
-    cluster::{CLUSTER_PREFIX, KindCluster, docker},
-    command::{ToolCommand, require_program},
+    cluster::{CLUSTER_PREFIX, KindCluster},
+    command::ToolCommand,
 };
 
 /// What all commands of the kind lab share.
@@ -59,11 +60,7 @@ pub struct KindLab {
 impl KindLab {
     /// Checks that the tools are installed and that Docker is running.
     pub fn open(options: KindOptions) -> CliResult<Self> {
-        for program in ["docker", "kind", "kubectl"] {
-            require_program(program, "isthmus kind needs docker, kind and kubectl on PATH")?;
-        }
-        let version = docker("version").run();
-        version.map_err(|error| error.context("docker does not answer; start it"))?;
+        prerequisites::check_tools()?;
         Ok(Self {
             options: Arc::new(options),
             is_highly_available: false,

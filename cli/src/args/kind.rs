@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
 pub(crate) struct KindArgs {
-    /// A local Docker image of isthmus. In a source checkout, `up` builds it if it is missing
+    /// A local Docker image of isthmus. If it is missing, `up` makes the default one from this binary, and any other from a source checkout
     #[arg(long, global = true, env = "IMAGE", value_name = "NAME:TAG", default_value = concat!("isthmus:", env!("CARGO_PKG_VERSION")))]
     pub(crate) image: String,
     /// A local Docker image with Redis, PostgreSQL, nginx and Python, for some scenarios. Built if it is missing

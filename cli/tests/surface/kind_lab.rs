@@ -2,19 +2,25 @@
 
 use std::{
     fs,
+    path::Path,
     process::{Command, Output},
 };
 
 use crate::invocations::{exit_code, stderr_text, stdout_text};
 
+const DEFAULT_IMAGE: &str = concat!("isthmus:", env!("CARGO_PKG_VERSION"));
+
 /// Runs `isthmus kind` outside a checkout with stubbed tools: Docker has the image `shop:1`, kind has two clusters, and
 /// `kubectl` is the given script.
 fn run_kind_with_stubs(kubectl: &str, arguments: &[&str]) -> Output {
-    let dir = tempfile::tempdir().unwrap();
+    run_kind_in(tempfile::tempdir().unwrap().path(), kubectl, arguments)
+}
+
+fn run_kind_in(dir: &Path, kubectl: &str, arguments: &[&str]) -> Output {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/kind/stubs:/usr/bin:/bin");
     let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
     command
-        .current_dir(&dir)
+        .current_dir(dir)
         .env("PATH", path)
         .env("KUBECTL_SCRIPT", kubectl)
         .env("KUBECONFIG", "/dev/null")
@@ -39,6 +45,67 @@ fn kind_errors_name_the_cause() {
             exit_code(&output) == exit && stderr_text(&output).contains(text),
             "{output:?}"
         );
+    }
+}
+
+#[test]
+fn kind_names_all_missing_tools_at_once() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
+    let output = command
+        .env("PATH", "/nonexistent")
+        .args(["kind", "up"])
+        .output()
+        .unwrap();
+    for tool in ["docker", "kind", "kubectl"] {
+        let expected = format!("{tool} not found; install it from https://");
+        assert!(stderr_text(&output).contains(&expected), "{output:?}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn kind_up_makes_its_image_of_the_running_binary_outside_a_checkout() {
+    let script = r#"case "$*" in
+        *Server.Arch*) uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/; s,^,linux/,' ;;
+        build*) shift $(($# - 1)); test -s "$1/isthmus" && grep '^FROM debian:[a-z]*-slim' "$1/Dockerfile" ;;
+    esac"#;
+    let output = run_kind_with_stubs(script, &["up", "--clusters", "1", "--image", DEFAULT_IMAGE]);
+    assert!(
+        exit_code(&output) == 0 && stdout_text(&output).contains("from this binary"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn kind_up_names_another_architecture_and_missing_buildkit_before_it_creates_a_cluster() {
+    let script = r#"case "$*" in
+        *Server.Arch*) echo linux/s390x ;;
+        *inspect*) echo linux/arm64 ;;
+        "build --help") exit 1 ;;
+    esac"#;
+    let (outside, checkout) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")));
+    for (dir, image, exit, text) in [
+        (outside.path(), "shop:1", 1, "with --platform linux/s390x"),
+        (outside.path(), DEFAULT_IMAGE, 3, "but docker runs linux/s390x"),
+        (checkout, DEFAULT_IMAGE, 1, "needs BuildKit; install it"),
+    ] {
+        let output = run_kind_in(dir, script, &["up", "--image", image]);
+        assert!(
+            exit_code(&output) == exit && stderr_text(&output).contains(text),
+            "{output:?}"
+        );
+        assert!(!stdout_text(&output).contains("creating"), "{output:?}");
+    }
+}
+
+#[test]
+fn kind_up_warns_of_inotify_limits_that_are_low_for_its_nodes() {
+    let script = r#"case "$*" in *inotify*) echo 128; echo 65536 ;; esac"#;
+    for (flag, warnings) in [(None, 0), (Some("--ha"), 1)] {
+        let arguments: Vec<_> = ["up", "--clusters", "1"].into_iter().chain(flag).collect();
+        let output = run_kind_with_stubs(script, &arguments);
+        let count = stdout_text(&output).matches("run sudo sysctl fs.inotify.").count();
+        assert_eq!((exit_code(&output), count), (0, warnings), "{output:?}");
     }
 }
 

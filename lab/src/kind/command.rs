@@ -22,6 +22,8 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Each attempt usually starts a process, which competes with the clusters for CPU.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Often enough to show that a long step is alive, and rarely enough for the log of a CI job.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 /// Longer arguments are join tokens or scripts, and are left out of error messages.
 const SHOWN_ARGUMENT_BYTES_MAX: usize = 160;
 /// A failed image build prints its whole log, with the cause at the end.
@@ -60,6 +62,11 @@ impl ToolCommand {
         self
     }
 
+    pub(super) fn env(mut self, name: &str, value: &str) -> Self {
+        self.command.env(name, value);
+        self
+    }
+
     /// Sets the text of standard input.
     pub(super) fn input(mut self, text: impl Into<String>) -> Self {
         self.input = Some(text.into());
@@ -74,6 +81,21 @@ impl ToolCommand {
     /// Runs the command to its end and returns its trimmed standard output. An error includes its standard error.
     pub(super) fn run(self) -> CliResult<String> {
         self.spawn()?.wait()
+    }
+
+    /// Runs a long command, and regularly reports its duration and the last line of its standard error.
+    pub(super) fn run_with_progress(self, report: impl Fn(&str)) -> CliResult {
+        let mut running = self.spawn()?;
+        let mut reported = running.started;
+        while !running.has_exited()? && running.started.elapsed() < running.timeout {
+            thread::sleep(EXIT_POLL_INTERVAL);
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = clock::now();
+                let (seconds, line) = (running.started.elapsed().as_secs(), running.stderr.join_last_lines(1));
+                report(format!("  {seconds} s so far  {line}").trim_end());
+            }
+        }
+        running.wait().map(drop)
     }
 
     /// Runs a command whose failure is expected in some states, or is noticed by a later check.

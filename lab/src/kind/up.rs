@@ -7,12 +7,13 @@ use mesh::runtime::clock;
 
 use super::{
     KindLab,
-    cluster::{KindCluster, join_regions},
-    command::map_in_parallel,
+    cluster::{KindCluster, docker, join_regions},
+    command::{ToolCommand, map_in_parallel},
     image::{ensure_isthmus_image, load_image},
     ingress::enable_ingress,
     install::find_chart,
     manifest::include_manifest,
+    prerequisites::{is_docker_local, warn_of_low_inotify_limits},
     settings::InstallSettings,
 };
 
@@ -45,22 +46,16 @@ impl KindLab {
         // Find a wrong value before minutes are spent on the image and the clusters.
         let rendered = first.render_chart(&settings);
         rendered.map_err(CliError::usage)?;
-        ensure_isthmus_image(options)?;
-
-        options.report(&format!("creating clusters for {}", join_regions(&clusters)));
-        let existing = self.list_clusters()?;
-        for cluster in &clusters {
-            if !existing.iter().any(|other| other.region == cluster.region) {
-                create_cluster(cluster, &settings)?;
-            }
-            load_image(cluster, &options.image)?;
-        }
+        self.prepare_clusters(&clusters, &settings)?;
         if let Some(source) = gateway_api {
-            first.install_gateway_api(source)?;
+            options.report("installing the Gateway API");
+            clusters
+                .iter()
+                .try_for_each(|cluster| cluster.install_gateway_api(source))?;
         }
         let has_gateway_api = first.has_gateway_api()?;
         let has_ingress = has_gateway_api && enable_ingress(&mut settings);
-        options.report("installing isthmus and the shop");
+        options.report("installing isthmus");
         install_everywhere(&clusters, last, &settings)?;
         options.report("connecting the regions");
         connect_regions(&clusters, last)?;
@@ -82,10 +77,38 @@ impl KindLab {
         ));
         Ok(())
     }
+
+    /// Creates the image and the clusters that are missing, and loads the image.
+    fn prepare_clusters(&self, clusters: &[KindCluster], settings: &InstallSettings) -> CliResult {
+        let (options, is_local) = (&self.options, is_docker_local());
+        let nodes = clusters.len() * if self.is_highly_available { 3 } else { 1 };
+        if is_local {
+            warn_of_low_inotify_limits(options, ToolCommand::new("cat"), nodes);
+        }
+        ensure_isthmus_image(options)?;
+        let existing = self.list_clusters()?;
+        for (index, cluster) in clusters.iter().enumerate() {
+            if !existing.iter().any(|other| other.region == cluster.region) {
+                options.report(&format!(
+                    "creating cluster {cluster} ({} of {})",
+                    index + 1,
+                    clusters.len()
+                ));
+                create_cluster(cluster, settings)?;
+            }
+            // Another machine's limits are visible only from a container.
+            if index == 0 && !is_local {
+                warn_of_low_inotify_limits(options, docker("exec").arg(cluster.node()).arg("cat"), nodes);
+            }
+            options.report(&format!("loading the image into {cluster}"));
+            load_image(cluster, &options.image)?;
+        }
+        Ok(())
+    }
 }
 
 fn create_cluster(cluster: &KindCluster, settings: &InstallSettings) -> CliResult {
-    let mut create = cluster.kind("create cluster --quiet --wait 180s");
+    let mut create = cluster.kind("create cluster --wait 180s");
     if let Some(image) = &cluster.options.node_image {
         create = create.arg("--image").arg(image);
     }
@@ -95,13 +118,17 @@ fn create_cluster(cluster: &KindCluster, settings: &InstallSettings) -> CliResul
         create = create.words("--config -").input(THREE_NODES);
     }
     // The first run downloads the node image.
-    create.timeout(Duration::from_secs(3600)).run().map(drop)
+    let create = create.timeout(Duration::from_secs(3600));
+    create.run_with_progress(|line| cluster.options.report(line))
 }
 
 fn install_everywhere(clusters: &[KindCluster], last: &KindCluster, settings: &InstallSettings) -> CliResult {
     let results = map_in_parallel(clusters, |cluster| -> CliResult {
         cluster.store_settings(settings)?;
         cluster.install(settings)?;
+        cluster
+            .options
+            .report(&format!("isthmus is ready in {cluster}; starting the shop"));
         let orders = if cluster.region == last.region { "3" } else { "0" };
         cluster.apply(&cluster.render(SHOP, &[("ORDERS", orders)])?)?;
         for (namespace, deployments) in [("shop", &["pay", "orders", "web"][..]), ("old", &["stock", "caller"])] {
