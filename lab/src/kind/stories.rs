@@ -10,9 +10,11 @@ mod nodes;
 mod peering;
 mod pods;
 mod postgres;
+mod public_dns;
 mod redis;
 mod restore;
 mod services;
+mod single_writer;
 mod traffic;
 mod uninstall;
 mod upgrade;
@@ -66,11 +68,14 @@ const STORIES: &[Story] = &[
     story("strict", 1, traffic::require_mutual_tls),
     story("fresh", 2, pods::add_pods),
     story("relabel", 1, pods::remove_pods_from_service),
+    story("hung", 1, pods::stop_sidecar),
     story("services", 1, services::compare_clients),
     story("redis", 1, redis::fail_over),
     story("postgres", 1, postgres::replicate),
+    story("writer", 2, single_writer::move_primary),
     story("nginx", 1, nginx::serve_as_ingress),
     story("ingress", 1, ingress::fail_over),
+    story("dns", 2, public_dns::lead_user_to_healthy_region),
     story("saturated", 1, pods::update_on_saturated_node),
     story("drill", 2, drills::evacuate_region),
     story("guard", 2, drills::violate_guard),

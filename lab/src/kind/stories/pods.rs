@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_client::failure::{CliError, CliResult};
+use mesh::runtime::clock;
 
 use crate::kind::{
     command::{retry, sleep_seconds},
@@ -17,6 +18,7 @@ use crate::kind::{
 
 const RELABEL_SERVICE: &str = include_manifest!("relabel/service.yaml");
 const RELABEL_PODS: &str = include_manifest!("relabel/pods.yaml");
+const HUNG_POD: &str = include_manifest!("hung.yaml");
 const SATURATED_WORKLOADS: &str = include_manifest!("saturated/workloads.yaml");
 const BUSY_POD: &str = include_manifest!("saturated/busy.yaml");
 
@@ -118,6 +120,29 @@ fn measure_removal_ms(pod: &str, events: &[PodEvent], report: &LoadReport) -> Cl
     let left_at = left_at.ok_or_else(|| CliError::failed(format!("pod {pod} did not change during the load")))?;
     let took = report.removal_ms(pod, left_at);
     took.ok_or_else(|| CliError::failed(format!("pod {pod} got no requests: {report}")))
+}
+
+/// Stops a sidecar's process, and lets it continue before its liveness probe restarts it after two minutes.
+pub(super) fn stop_sidecar(story: &StoryRun<'_>) -> CliResult {
+    let namespace = story.create_namespace("lab-hung", HUNG_POD)?;
+    namespace.wait_for_pods(&["server"])?;
+    let measure_seconds = |signal: &str, status: &str| -> CliResult<u64> {
+        namespace
+            .exec("server", &format!("pkill -{signal} --exact isthmus"))
+            .run()?;
+        let started = clock::now();
+        let wait = format!("wait pod/server --for condition=Ready={status} --timeout 90s");
+        namespace.kubectl(&wait).run()?;
+        Ok(started.elapsed().as_secs())
+    };
+    let unready = measure_seconds("STOP", "False")?;
+    let ready = measure_seconds("CONT", "True")?;
+    let restarts = namespace.read_field("pod/server", ".status.initContainerStatuses[-1:].restartCount")?;
+    story.verdict(
+        restarts == "0",
+        &format!("a pod is unready {unready} s after its sidecar stops, and ready {ready} s after it continues; {restarts} restarts"),
+    );
+    Ok(())
 }
 
 /// Rolling updates while another pod uses all spare CPU. The sidecars have the chart's default resources.
