@@ -90,6 +90,10 @@ impl<'a> ServiceAssessment<'a> {
             if responsible == Some(name) {
                 stats.merge(&unrouted);
             }
+            // A few trials can all be long polls, and those outlast the others in the window.
+            if name != self.evidence.own_region && !self.is_real_traffic(stats.slo_total(None)) {
+                stats.waiting.overdue = 0;
+            }
             let found = findings.entry(name).or_default();
             found.add_spills(&stats);
             found.add_failed_requests(region, &stats, self.are_denials_intended(name));

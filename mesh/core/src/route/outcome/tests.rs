@@ -35,6 +35,7 @@ struct SimRequest {
 struct SimRun {
     requests: Vec<(SimRequest, AttemptOutcome)>,
     events: Vec<(u64, OutcomeEvent)>,
+    controller: OutcomeController,
 }
 
 impl SimRun {
@@ -175,7 +176,7 @@ fn simulate_with_concurrency(
             run.events.extend(events.into_iter().map(|event| (ms, event)));
         }
     }
-    run
+    SimRun { controller, ..run }
 }
 
 /// Runs 40 s at 100 requests/s with each seed. All tiers are healthy until the onset.

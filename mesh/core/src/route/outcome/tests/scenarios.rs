@@ -1,6 +1,7 @@
 //! Tests of what the controller does in each kind of failure.
 
 use super::*;
+use crate::route::{DegradedCause, failover::fixture::TestMesh};
 
 #[test]
 fn healthy_service_sends_nothing_to_other_tiers() {
@@ -134,6 +135,24 @@ fn long_polls_that_begin_everywhere_eject_no_endpoint() {
         });
         let is_ejection = |(_, event): &(_, OutcomeEvent)| matches!(event, OutcomeEvent::Outlier(..));
         assert!(!run.events.iter().any(is_ejection), "seed {seed}: {:?}", run.events);
+    }
+}
+
+#[test]
+fn stalled_trials_are_not_reported_beside_long_polls() {
+    let mut standby = TestMesh::new("eu-a us-a").plan().tiers.remove(1);
+    standby.steering.diverted = Some(DegradedCause::Stalled);
+    for (polls, planned_share, is_reported) in [(0.2, 0.0, false), (0.2, 0.01, true), (0.0, 0.0, true)] {
+        let run = simulate(0, 100.0, 7, u64::MAX, |request| match request.ms {
+            2_000.. if request.random < polls => (8_000, AttemptOutcome::Succeeded),
+            _ => FAST,
+        });
+        standby.planned_share = planned_share;
+        assert_eq!(
+            run.controller.moved_cause(&standby).is_some(),
+            is_reported,
+            "{polls}, {planned_share}"
+        );
     }
 }
 
