@@ -1,6 +1,7 @@
 //! Measures a drill on the leader: collects what the clients of all regions experience, evaluates the guards, and gives
 //! the verdict. It neither starts nor ends a drill.
 
+mod attribution;
 mod checkpoint;
 mod collect;
 mod edge_gateway;

@@ -21,6 +21,7 @@ use proto::{
 };
 
 use super::{
+    attribution::{excuse_other_services, fail_unusual_client_errors},
     edge_gateway::EdgeGatewayTally,
     placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares, is_public_dns},
     series::DrillSeries,
@@ -83,6 +84,8 @@ pub(super) struct DrillTally {
     pub(super) latest: DrillStats,
     /// The part of `whole` after the pause of a promotion.
     pub(super) resumed: Option<DrillStats>,
+    /// A service whose overdue requests count neither for nor against the drill.
+    pub(super) undecided: Option<String>,
 }
 
 pub(super) fn evacuation_scope(run: &pb::DrillRun) -> Option<&pb::EndpointScope> {
@@ -313,6 +316,10 @@ impl DrillTally {
         for (_, counts, _) in &self.recent {
             merge_counts(&mut latest, counts);
         }
+        let target = injected_fault(run)
+            .map(|it| &it.service)
+            .or(evacuation_scope(run).map(|it| &it.service));
+        self.undecided = target.and_then(|target| excuse_other_services(target, &mut latest, &mut waiting));
         merge_counts(&mut totals, &waiting);
         self.resumed = self.after_pause.clone().map(|mut counts| {
             merge_counts(&mut counts, &waiting);
@@ -450,18 +457,6 @@ impl RegionTally {
             }
             shares.retain(|_, (_, total)| window == 0 || *total >= 5 * REQUESTS_MIN);
             self.shares.extend(shares);
-        }
-    }
-}
-
-/// Compares each service as a whole with its baseline, because a drill changes which region gets whose requests.
-fn fail_unusual_client_errors(counts: &mut CalleeCounts, baseline: &[StatsByService]) {
-    let mut rows = Vec::from_iter(counts);
-    for rows in rows.chunk_by_mut(|one, other| one.0.service == other.0.service) {
-        let (service, mut sum) = (rows[0].0.service.to_string(), RequestStats::default());
-        rows.iter().for_each(|(_, stats)| sum.merge(stats));
-        if let Some(part) = sum.excess_client_errors(baseline.iter().filter_map(|it| it.get(&service))) {
-            rows.iter_mut().for_each(|(_, stats)| stats.fail_client_errors(part));
         }
     }
 }

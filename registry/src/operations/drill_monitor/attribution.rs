@@ -1,0 +1,42 @@
+//! Decides whether requests that have not clearly failed count against a drill. Deterministic, no I/O.
+
+use mesh::traffic::{RequestStats, guard::StatsByService};
+
+use crate::measurements::observe::counts::CalleeCounts;
+
+/// Compares each service as a whole with its baseline, because a drill changes which region gets whose requests.
+pub(super) fn fail_unusual_client_errors(counts: &mut CalleeCounts, baseline: &[StatsByService]) {
+    let mut rows = Vec::from_iter(counts);
+    for rows in rows.chunk_by_mut(|one, other| one.0.service == other.0.service) {
+        let (service, mut sum) = (rows[0].0.service.to_string(), RequestStats::default());
+        rows.iter().for_each(|(_, stats)| sum.merge(stats));
+        if let Some(part) = sum.excess_client_errors(baseline.iter().filter_map(|it| it.get(&service))) {
+            rows.iter_mut().for_each(|(_, stats)| stats.fail_client_errors(part));
+        }
+    }
+}
+
+/// While the one service that a drill targets serves all its requests, those that wait for others may be long polls, and
+/// are not overdue. Returns a service that has such requests.
+pub(super) fn excuse_other_services(
+    target: &str,
+    latest: &mut CalleeCounts,
+    waiting: &mut CalleeCounts,
+) -> Option<String> {
+    let mut of_target = RequestStats::default();
+    for (_, stats) in latest.iter().filter(|(callee, _)| callee.service.to_string() == target) {
+        of_target.merge(stats);
+    }
+    if of_target.served() == 0 || of_target.slo_misses(None) > 0 {
+        return None;
+    }
+
+    let mut excused = None;
+    for (callee, stats) in latest.iter_mut().chain(waiting) {
+        if stats.waiting.overdue > 0 && callee.service.to_string() != target {
+            stats.waiting.overdue = 0;
+            excused = Some(callee.service.to_string());
+        }
+    }
+    excused
+}
