@@ -2,12 +2,13 @@
 //! Deterministic, no I/O.
 
 use std::{
-    sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
 #[doc(hidden)]
 pub use crate::compat::route_pick::*;
+use crate::traffic::ABANDONED_MIN;
 
 /// An endpoint is slow if even its fastest responses take this many times as long as another's, plus the margin.
 const SLOW_FACTOR: f64 = 2.5;
@@ -33,6 +34,7 @@ pub struct EndpointLoad {
     latency_us: AtomicU32,
     /// The comparisons that it has lost since its last request.
     losses: AtomicU32,
+    has_timed_out: AtomicBool,
 }
 
 impl Default for EndpointLoad {
@@ -43,6 +45,7 @@ impl Default for EndpointLoad {
             completed: AtomicU64::new(0),
             latency_us: AtomicU32::new(INITIAL_LATENCY_US),
             losses: AtomicU32::new(0),
+            has_timed_out: AtomicBool::new(false),
         }
     }
 }
@@ -67,6 +70,7 @@ impl EndpointLoad {
             let limit = self.latency_us().max(INITIAL_LATENCY_US.into()) * LATENCY_RISE_MAX;
             let latency_us = (latency.as_secs_f64() * 1e6).min(limit);
             self.latency_us.store(latency_us as u32, Relaxed);
+            self.has_timed_out.store(false, Relaxed);
         }
     }
 
@@ -74,7 +78,23 @@ impl EndpointLoad {
     pub fn record_completion(&self, number: u64) {
         if number > self.completed.load(Relaxed) {
             self.completed.store(number, Relaxed);
+            self.has_timed_out.store(false, Relaxed);
         }
+    }
+
+    /// Records that request `number` was given up without a response. It leaves no queue behind, so a hung endpoint would
+    /// otherwise look idle to a client that sends one request at a time.
+    #[doc(hidden)]
+    pub fn record_abandoned(&self, number: u64, waited: Duration) {
+        let is_late = waited >= ABANDONED_MIN && waited.as_secs_f64() * 1e6 >= self.latency_us() * SLOW_FACTOR;
+        if is_late && number > self.completed.load(Relaxed) {
+            self.has_timed_out.store(true, Relaxed);
+        }
+    }
+
+    /// Whether it has not responded since a request was given up.
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.has_timed_out.load(Relaxed)
     }
 
     #[must_use]
@@ -97,7 +117,10 @@ impl EndpointLoad {
     /// Whether the second of two endpoints that were drawn by weight should get the request.
     #[must_use]
     pub fn prefers_second(pair: [(&Self, f64); 2]) -> bool {
-        let latencies = pair.map(|(load, _)| load.latency_us().max(1.0));
+        let latencies = pair.map(|(load, _)| match load.has_timed_out() {
+            true => f64::from(u32::MAX),
+            false => load.latency_us().max(1.0),
+        });
         let (slow, fast) = (latencies[0].max(latencies[1]), latencies[0].min(latencies[1]));
         let is_slow = slow >= fast * SLOW_FACTOR + SLOW_MARGIN_US;
         let [first, second] = [0, 1].map(|at| {
@@ -248,6 +271,24 @@ mod tests {
         let loads = [EndpointLoad::default(), EndpointLoad::default()];
         assert!(count_second(&loads, [2, 200]) < 20);
         assert!(count_second(&loads, [2, 2]) > 300);
+    }
+
+    #[test]
+    fn endpoint_is_avoided_from_a_timeout_until_it_responds() {
+        for (waited_ms, is_overtaken, is_avoided) in [(1_000, false, true), (1_000, true, false), (50, false, false)] {
+            let loads = [EndpointLoad::default(), EndpointLoad::default()];
+            let number = loads[0].begin();
+            if is_overtaken {
+                respond(&loads[0], 1);
+            }
+            loads[0].record_abandoned(number, Duration::from_millis(waited_ms));
+            loads[0].end();
+            assert_eq!(
+                EndpointLoad::prefers_second([(&loads[0], 1.0), (&loads[1], 1.0)]),
+                is_avoided
+            );
+            assert!(count_second(&loads, [1, 1]) < 700);
+        }
     }
 
     #[test]

@@ -211,6 +211,10 @@ impl InFlightGuard {
         self.stats.load.record_latency(self.number, latency);
     }
 
+    pub(crate) fn record_abandoned(&self, waited: Duration) {
+        self.stats.load.record_abandoned(self.number, waited);
+    }
+
     pub(crate) fn record_completion(&self) {
         self.stats.load.record_completion(self.number);
     }

@@ -240,7 +240,12 @@ pub(crate) async fn send_attempt(
         }
         ExchangeError::Upstream(error) => classify_stream_error(&error, reason(&format_error_chain(&error))),
     });
-    let (head, body) = result.inspect_err(|error| SampledAttempt::finish(&mut sample, error.outcome()))?;
+    let (head, body) = result.inspect_err(|error| {
+        if error.outcome() == AttemptOutcome::Abandoned {
+            in_flight.record_abandoned(client.health().started.elapsed().saturating_sub(began));
+        }
+        SampledAttempt::finish(&mut sample, error.outcome());
+    })?;
     if head.status == StatusCode::SWITCHING_PROTOCOLS && !is_upgrade {
         SampledAttempt::finish(&mut sample, AttemptOutcome::Failed);
         let reason = reason("switched protocols without an upgrade request");

@@ -296,3 +296,46 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         other.or_else(|| may_reuse.then(reuse)?).filter(|_| left > 0).cloned()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::route::{
+        balance::testing::{SimulatedStats, build_balancer},
+        failover::fixture::TestMesh,
+        outcome::OutcomeController,
+    };
+
+    #[test]
+    fn refused_trial_is_not_taken_back_to_an_endpoint_that_has_timed_out() {
+        let (plan, controller) = (TestMesh::new("eu-a us-a").plan(), OutcomeController::default());
+        let stats: [Arc<SimulatedStats>; 2] = Default::default();
+        let balancer = build_balancer(
+            &plan,
+            &controller,
+            &stats,
+            |id| usize::from(id.as_str() == "us-a"),
+            || 0.0,
+        );
+        let is_taken_back = || {
+            let mut sequence = AttemptSequence {
+                max: 3,
+                tried: balancer.tiers[1].endpoints.clone(),
+                ..AttemptSequence::default()
+            };
+            let result = RequestResult {
+                status: 403,
+                ..RequestResult::default()
+            };
+            sequence.take_back(&balancer, result, true)
+        };
+
+        let home = &stats[0].load;
+        home.record_abandoned(home.begin(), Duration::from_secs(1));
+        assert!(!is_taken_back());
+        home.record_completion(home.begin());
+        assert!(is_taken_back());
+    }
+}
