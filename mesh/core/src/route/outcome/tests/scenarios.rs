@@ -251,6 +251,18 @@ fn client_with_little_traffic_fails_over() {
 }
 
 #[test]
+fn sequential_client_leaves_a_hung_tier_after_a_few_timeouts() {
+    for seed in 0..SEEDS {
+        let run = simulate_with_concurrency(seed, (100.0, 1), 20, 4_000, |request| match request.ms {
+            3_001.. if request.tier == 0 => HANG,
+            _ => FAST,
+        });
+        let mut during = run.requests.iter().filter(|(it, _)| it.ms > 3_000).take(4);
+        assert!(during.any(|(it, _)| it.tier > 0), "seed {seed}");
+    }
+}
+
+#[test]
 fn single_bad_endpoint_is_an_outlier() {
     let services: [fn(SimRequest) -> SimResponse; 2] = [|_| HANG, |request| with_errors(0.3, request)];
     for broken in services {
