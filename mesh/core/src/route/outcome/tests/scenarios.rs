@@ -367,6 +367,21 @@ fn quiet_client_returns_soon_after_its_first_good_probe() {
 }
 
 #[test]
+fn quiet_client_rarely_stays_away_after_an_outage_of_all_tiers() {
+    let stays_away = |seed: &u64| {
+        let run = simulate_with_concurrency(*seed, (2.0, 2), 65, TIMEOUT_MS, |request| {
+            match (request.ms, request.tier) {
+                (ONSET_MS..30_000, _) | (30_000..31_000, 0) => HANG,
+                _ => FAST,
+            }
+        });
+        run.moved(60_000) > 0.0
+    };
+    let seeds = Vec::from_iter((0..25).filter(stays_away));
+    assert!(seeds.len() <= 2, "{seeds:?}");
+}
+
+#[test]
 fn waiting_reads_stay_if_they_may_be_long_polls() {
     for (has_long_poll, is_moved) in [(false, true), (true, false)] {
         let (mut controller, mut window) = (OutcomeController::default(), OutcomeWindow::default());
