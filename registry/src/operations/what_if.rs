@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join;
 use mesh::{
     model::{ClusterId, RegionId, ServiceName, WireError, Zone},
-    route::what_if::{Scenario, add_member_problems, combine_forecasts},
+    route::what_if::{Scenario, add_failed_drills, add_member_problems, combine_forecasts},
 };
 use proto::admin::v1 as pb;
 use tokio::time::timeout;
@@ -57,6 +57,9 @@ pub(crate) async fn predict_on_this_node(
 
     let scenario = Scenario::from_request(request);
     let mut prediction = combine_forecasts(&scenario, &context.config.region, &forecasts);
+    let state = context.replica.state();
+    let runs = state.newest_drill_runs().into_iter();
+    add_failed_drills(&mut prediction, &scenario, runs.map(|(_, it)| it.run.decode_report()));
     add_member_problems(&mut prediction, &scenario, &context.views.load());
     Ok(pb::Prediction {
         request: Some(request.clone()),

@@ -6,6 +6,7 @@
 
 mod access;
 mod combine;
+mod drills;
 mod faults;
 mod forecast;
 mod members;
@@ -18,14 +19,17 @@ mod tests;
 
 use proto::admin::v1::{EndpointScope, PredictedProblem, Prediction, ServicePrediction, WhatIfRequest};
 
-#[doc(hidden)]
-pub use self::members::{add_member_problems, is_member};
 pub use self::{
     access::{AccessCheck, add_denials, evaluate_access, may_call},
     combine::combine_forecasts,
     faults::ObservedFaults,
     forecast::{ClientDemand, ForecastInputs, forecast_region, forecast_with_ingresses},
     routes::IngressRoutes,
+};
+#[doc(hidden)]
+pub use self::{
+    drills::add_failed_drills,
+    members::{add_member_problems, is_member},
 };
 use super::scope_contains;
 use crate::model::Endpoint;
