@@ -358,8 +358,8 @@ impl ProxyTelemetry {
             } else {
                 self.record_long_request(request, failure, duration);
             }
-            if failure.is_none() && result.is_client_error() && !response.is_unreported {
-                edge.record_client_error();
+            if failure.is_none() && !response.is_unreported {
+                edge.record_status(result);
             }
             let is_whole_http = response.is_unsized_http() && response.is_success() && request.aborted_by.is_none();
             if side == ReporterSide::Client && failure.is_some() {

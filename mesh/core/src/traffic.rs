@@ -141,6 +141,10 @@ pub struct RequestStats {
     /// The requests that did not fail, but got a [client error](RequestResult::is_client_error).
     #[serde(skip)]
     pub client_errors: u32,
+    /// The requests that got a [redirect](RequestResult::is_redirect). Only drills compare them.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub redirects: u32,
 }
 
 impl RequestStats {
@@ -191,6 +195,7 @@ impl RequestStats {
         self.retries = self.retries.saturating_add(other.retries);
         self.spilled = self.spilled.saturating_add(other.spilled);
         self.client_errors = self.client_errors.saturating_add(other.client_errors);
+        self.redirects = self.redirects.saturating_add(other.redirects);
         self.waiting.merge(&other.waiting);
         for (reason, count) in &other.failed {
             // Reserve one entry for `other`.

@@ -15,7 +15,7 @@ use mesh::{
     model::{Protocol, ServiceName},
     ops::{MetricsRegistry, write_metric_header},
     rules::telemetry::{IstioMetric, ReporterSide, TelemetrySpec},
-    traffic::{Reason, RequestStats, TrafficCallee},
+    traffic::{Reason, RequestResult, RequestStats, TrafficCallee},
 };
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -149,9 +149,12 @@ impl EdgeMetrics {
         }
     }
 
-    pub(super) fn record_client_error(&self) {
-        if let Some(tally) = &self.report {
+    pub(super) fn record_status(&self, result: RequestResult) {
+        let Some(tally) = &self.report else { return };
+        if result.is_client_error() {
             tally.client_errors.fetch_add(1, Ordering::Relaxed);
+        } else if result.is_redirect() {
+            tally.redirects.fetch_add(1, Ordering::Relaxed);
         }
     }
 

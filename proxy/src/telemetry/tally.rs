@@ -62,6 +62,7 @@ pub(super) struct TrafficReportCounters {
     pub(super) retries: AtomicU32,
     pub(super) spilled: AtomicU32,
     pub(super) client_errors: AtomicU32,
+    pub(super) redirects: AtomicU32,
     /// The longest time to the headers of a successful response in milliseconds, plus 1; 0 if there was none.
     slowest_start: AtomicU32,
     /// The total of TCP bytes at the last report, and whether that had a load.
@@ -78,6 +79,7 @@ impl TrafficReportCounters {
             retries: AtomicU32::new(0),
             spilled: AtomicU32::new(0),
             client_errors: AtomicU32::new(0),
+            redirects: AtomicU32::new(0),
             slowest_start: AtomicU32::new(0),
             tcp_bytes: AtomicU64::new(0),
             had_tcp_load: AtomicBool::new(false),
@@ -142,6 +144,7 @@ impl TrafficReportCounters {
             retries: taken(&self.retries),
             spilled: taken(&self.spilled),
             client_errors: taken(&self.client_errors),
+            redirects: taken(&self.redirects),
             ..RequestStats::default()
         };
         (counts != RequestStats::default()).then_some((&self.key, counts))

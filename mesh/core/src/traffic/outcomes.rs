@@ -126,6 +126,24 @@ impl RequestStats {
         self.failed.extend((failed > 0).then(|| ("unusual-4xx".into(), failed)));
     }
 
+    /// Like [`Self::excess_client_errors`], for redirects.
+    #[doc(hidden)]
+    pub fn excess_redirects<'a>(&self, usual: impl Iterator<Item = &'a Self>) -> Option<f64> {
+        let rate = |stats: &Self| ClientErrorRate {
+            errors: stats.redirects.into(),
+            ..stats.client_error_rate()
+        };
+        rate(self).excess_over(usual.map(rate).reduce(ClientErrorRate::max)?)
+    }
+
+    /// Counts this part of the redirects as failures.
+    #[doc(hidden)]
+    pub fn fail_redirects(&mut self, part: f64) {
+        let failed = (f64::from(self.redirects) * part).round() as u32;
+        self.redirects -= failed;
+        self.failed.extend((failed > 0).then(|| ("unusual-3xx".into(), failed)));
+    }
+
     /// Counts the finished and the overdue requests by result.
     #[must_use]
     pub fn outcomes(&self) -> RequestOutcomes {

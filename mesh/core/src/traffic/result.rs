@@ -154,6 +154,13 @@ impl RequestResult {
         self.reason.is_none() && matches!((self.status, self.grpc), (400..500, _) | (_, Some(1 | 3 | 5..=12 | 16)))
     }
 
+    /// Whether the application sent its client elsewhere, as to a login or maintenance page.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_redirect(self) -> bool {
+        self.reason.is_none() && matches!(self.status, 301..=303 | 307 | 308)
+    }
+
     /// Whether the application responded, but its response could not be forwarded.
     #[must_use]
     pub fn is_bad_response(self) -> bool {

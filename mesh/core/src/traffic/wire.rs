@@ -13,8 +13,9 @@ use crate::model::{RegionId, ServiceName, WireError};
 /// Longer version labels are truncated.
 const VERSION_BYTES_MAX: usize = 63;
 const REASON_BYTES_MAX: usize = 32;
-/// The histogram class that counts client errors. A released message can get no field, and all releases ignore this class.
-const CLIENT_ERROR_CLASS: u32 = 65_535;
+/// The histogram classes that count redirects and client errors. A released message can get no field, and all releases
+/// ignore these classes.
+const STATUS_CLASSES: [u32; 2] = [65_532, 65_535];
 /// In the same way, the waiting classes that hold the open TCP connections and their bytes per second.
 const TCP_CLASSES: [u32; 2] = [65_533, 65_534];
 
@@ -35,9 +36,10 @@ impl TrafficCallee {
 #[must_use]
 pub fn encode_report(callee: &TrafficCallee, counts: &RequestStats) -> pb::Traffic {
     let (mut classes, mut bucket_counts) = encode_buckets(&counts.times);
-    if counts.client_errors > 0 {
-        classes.push(CLIENT_ERROR_CLASS);
-        bucket_counts.push(counts.client_errors);
+    let by_status = std::iter::zip(STATUS_CLASSES, [counts.redirects, counts.client_errors]);
+    for (class, count) in by_status.filter(|(_, count)| *count > 0) {
+        classes.push(class);
+        bucket_counts.push(count);
     }
     let (mut waiting_classes, mut waiting_counts) = encode_buckets(&counts.waiting.ages);
     if counts.waiting.tcp != TcpLoad::default() {
@@ -76,6 +78,11 @@ fn decode_buckets(classes: &[u32], counts: &[u32]) -> LatencyHistogram {
     histogram
 }
 
+fn find_count(classes: &[u32], counts: &[u32], class: u32) -> u32 {
+    let found = std::iter::zip(classes, counts).find(|(it, _)| **it == class);
+    found.map_or(0, |(_, count)| *count)
+}
+
 /// Copies counts by name into a map with another string type as its key.
 fn convert_map_key_type<K: From<String> + Ord, V: Copy>(counts: &BTreeMap<impl AsRef<str>, V>) -> BTreeMap<K, V> {
     let convert = |name: &str| K::from(name.to_owned());
@@ -108,11 +115,12 @@ impl RequestStats {
             (reason.as_str().into(), count)
         });
         let failed = failed.filter(|(_, count)| *count > 0).collect();
-        let client_errors = counts.last().filter(|_| classes.last() == Some(&CLIENT_ERROR_CLASS));
+        let [redirects, client_errors] = STATUS_CLASSES.map(|class| find_count(classes, counts, class).min(left));
         Ok(Self {
             times,
             failed,
-            client_errors: client_errors.map_or(0, |count| left.min(*count)),
+            client_errors,
+            redirects: redirects.min(left - client_errors),
             ..Self::default()
         })
     }
@@ -150,6 +158,7 @@ impl TrafficEdge {
         // Other programs may add up all classes.
         let counts = RequestStats {
             client_errors: 0,
+            redirects: 0,
             ..counts.clone()
         };
         pb::Traffic {
@@ -181,10 +190,8 @@ pub fn decode_report(message: &pb::Traffic) -> Result<(TrafficCallee, RequestSta
     }
     let ages = decode_buckets(&message.waiting_classes, &message.waiting_counts);
     let overdue = message.overdue.min(u32::try_from(ages.count()).unwrap_or(u32::MAX));
-    let [connections, bytes_per_second] = TCP_CLASSES.map(|class| {
-        let mut all = std::iter::zip(&message.waiting_classes, &message.waiting_counts);
-        all.find(|(it, _)| **it == class).map_or(0, |(_, count)| *count)
-    });
+    let [connections, bytes_per_second] =
+        TCP_CLASSES.map(|class| find_count(&message.waiting_classes, &message.waiting_counts, class));
     let counts = RequestStats {
         retries: message.retries,
         waiting: WaitingRequests {

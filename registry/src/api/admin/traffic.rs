@@ -73,7 +73,7 @@ impl AdminHandler {
             edges.retain(|((edge, _), _)| !is_by_namespace || namespaces.contains(edge.callee.service.namespace()));
             if !self.wants_client_errors {
                 for ((_, counts), _) in &mut edges {
-                    (counts.client_errors, counts.waiting.tcp) = Default::default();
+                    (counts.client_errors, counts.redirects, counts.waiting.tcp) = Default::default();
                 }
             }
             reply.traffic = encode_busiest_edges(edges);

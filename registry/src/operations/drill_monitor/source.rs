@@ -145,6 +145,7 @@ fn subtract_stats(total: &RequestStats, known: &RequestStats) -> RequestStats {
         new.times.add_to_bucket(bucket, count.saturating_sub(known));
     }
     new.client_errors = total.client_errors.saturating_sub(known.client_errors);
+    new.redirects = total.redirects.saturating_sub(known.redirects);
     for (reason, count) in &total.failed {
         let known = known.failed.get(reason).copied().unwrap_or(0);
         if *count > known {

@@ -21,7 +21,7 @@ use proto::{
 };
 
 use super::{
-    attribution::{excuse_other_services, fail_unusual_client_errors},
+    attribution::{excuse_other_services, fail_unusual_statuses},
     edge_gateway::EdgeGatewayTally,
     placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares, is_public_dns},
     series::DrillSeries,
@@ -323,11 +323,11 @@ impl DrillTally {
         merge_counts(&mut totals, &waiting);
         self.resumed = self.after_pause.clone().map(|mut counts| {
             merge_counts(&mut counts, &waiting);
-            fail_unusual_client_errors(&mut counts, &baseline);
+            fail_unusual_statuses(&mut counts, &baseline);
             group_by_service(run, &counts, &self.fault)
         });
-        fail_unusual_client_errors(&mut totals, &baseline);
-        fail_unusual_client_errors(&mut latest, &baseline);
+        fail_unusual_statuses(&mut totals, &baseline);
+        fail_unusual_statuses(&mut latest, &baseline);
 
         let sum = sum_stats(&latest);
         let counted_at_ms = now_ms.saturating_sub(REPORT_INTERVAL_MS / 2).min(horizon_ms);

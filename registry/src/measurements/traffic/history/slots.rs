@@ -156,7 +156,7 @@ fn pack_request_stats(counts: &RequestStats) -> Vec<u8> {
     let mut body = append_encoded(Vec::with_capacity(2 * numbers.len()), &(numbers, &counts.failed))
         .expect("numbers and strings always encode");
     // Older versions lack these counts, so they come last, without trailing zeros.
-    let optional = [counts.retries, counts.client_errors];
+    let optional = [counts.retries, counts.client_errors, counts.redirects];
     let used = optional.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
     body.extend(optional[..used].iter().flat_map(|count| count.to_le_bytes()));
     body
@@ -189,6 +189,7 @@ fn decode_bucket(body: &[u8], mut put: impl FnMut(u16, u32)) -> postcard::Result
         failed,
         retries: read(0).unwrap_or(0),
         client_errors: read(4).unwrap_or(0),
+        redirects: read(8).unwrap_or(0),
         ..RequestStats::default()
     })
 }
@@ -219,29 +220,30 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn packed_counts_round_trip(
-            heard in prop::collection::vec((0..5_u32, prop::collection::vec((0..BUCKET_COUNT as u16, 1..9_999_u32), 0..9), 0..3_u32), 1..40),
-        ) {
-            let (mut slots, mut plain, mut now) = (PackedBuckets::default(), BTreeMap::<_, RequestStats>::new(), 0);
-            for (later, times, failed) in heard {
-                let mut counts = RequestStats::default();
-                times.iter().for_each(|(class, count)| counts.times.add_to_bucket(*class, *count));
-                if failed > 0 {
-                    counts.failed.insert("503".into(), failed);
-                    counts.retries = failed - 1;
+            #[test]
+            fn packed_counts_round_trip(
+                heard in prop::collection::vec((0..5_u32, prop::collection::vec((0..BUCKET_COUNT as u16, 1..9_999_u32), 0..9), 0..3_u32), 1..40),
+            ) {
+                let (mut slots, mut plain, mut now) = (PackedBuckets::default(), BTreeMap::<_, RequestStats>::new(), 0);
+                for (later, times, failed) in heard {
+                    let mut counts = RequestStats::default();
+                    times.iter().for_each(|(class, count)| counts.times.add_to_bucket(*class, *count));
+                    if failed > 0 {
+                        counts.failed.insert("503".into(), failed);
+                        counts.retries = failed - 1;
+                    }
+                    counts.client_errors = later % 2;
+    counts.redirects = later % 3;
+                    now += later;
+                    slots.add(now, &counts);
+                    plain.entry(now).or_default().merge(&counts);
                 }
-                counts.client_errors = later % 2;
-                now += later;
-                slots.add(now, &counts);
-                plain.entry(now).or_default().merge(&counts);
+                prop_assert_eq!(slots.buckets_since(0).collect::<BTreeMap<_, _>>(), plain.clone());
+                let (before, freed) = (slots.size_bytes(), slots.evict_before(now));
+                prop_assert_eq!(before - freed, slots.size_bytes());
+                plain.retain(|slot, _| *slot == now);
+                slots.add(now, &RequestStats::default());
+                prop_assert_eq!(slots.buckets_since(0).collect::<BTreeMap<_, _>>(), plain);
             }
-            prop_assert_eq!(slots.buckets_since(0).collect::<BTreeMap<_, _>>(), plain.clone());
-            let (before, freed) = (slots.size_bytes(), slots.evict_before(now));
-            prop_assert_eq!(before - freed, slots.size_bytes());
-            plain.retain(|slot, _| *slot == now);
-            slots.add(now, &RequestStats::default());
-            prop_assert_eq!(slots.buckets_since(0).collect::<BTreeMap<_, _>>(), plain);
         }
-    }
 }

@@ -104,3 +104,25 @@ fn success_in_the_evacuated_region_tests_nothing() {
     drill.poll_own(vec![build_traffic("eu", 1, 0), build_with_client_errors("us", 100)]);
     assert_eq!(drill.monitor.tally.list_untested(&drill.run), [PAY]);
 }
+
+#[test]
+fn redirects_fail_a_drill_only_if_they_clearly_rise() {
+    let build = |region, percent| {
+        let (callee, mut counts) = decode_report(&build_traffic(region, 100, 0)).unwrap();
+        counts.redirects = percent;
+        vec![encode_report(&callee, &counts)]
+    };
+    for (before, during, expected) in [
+        (0, 100, "FAILED not-served"),
+        (30, 33, "SUCCEEDED"),
+        (100, 100, "SUCCEEDED"),
+    ] {
+        let (mut drill, mut report) = (start_without_flags(), build_report(1, build("us", during)));
+        let traffic = build("eu", before);
+        report.baseline = vec![TrafficWindow { traffic }; 2];
+        for _ in 0..10 {
+            drill.poll(vec![("eu", report.clone())]);
+        }
+        assert_eq!(drill.end(), expected);
+    }
+}
