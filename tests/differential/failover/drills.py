@@ -11,17 +11,22 @@ from differential.mesh import Process, Service, allocate_port, fetch_page
 EVACUATE = "evacuate --region eu --force"
 
 
-def check_proof(site: Site) -> None:
+def check_proof(site: Site, status: int) -> None:
     site.start()
     with load(site.client.outbound):
         expect(
             "a sound standby", (site.drill(f"{EVACUATE} --for 4s")["outcome"], site.is_proven()), ("SUCCEEDED", True)
         )
 
-        site.standby.status = 404
+        site.standby.status = status
         report = site.drill(f"{EVACUATE} --for 30s")
-        expect("a standby with only 404", (report["outcome"], site.is_proven()), ("FAILED", False))
+        expect(f"a standby with only {status}", (report["outcome"], site.is_proven()), ("FAILED", False))
         assert report["run"]["ended_at_ms"] < report["run"]["ends_at_ms"], "the drill ran to its end"
+
+    def is_drill_named() -> bool:
+        return report["run"]["id"] in site.try_cli("eu", "what-if", "--region", "eu", "down").stdout
+
+    eventually("what-if names the failed drill", is_drill_named)
 
 
 def check_usual_404(site: Site) -> None:

@@ -21,7 +21,7 @@ GROUPS: Groups[Site] = {
         "tcp-overload": tcp.check_overloaded_home,
         "firewall": reports.check_firewall_behind_gateway,
         "dead-standby": reports.check_dead_standby,
-        "proof": drills.check_proof,
+        "proof": partial(drills.check_proof, status=404),
         "members": drills.check_members,
         "usual-404": drills.check_usual_404,
         "standby-404": partial(routing.check_refusing_standby, by_policy=False),
@@ -38,7 +38,11 @@ GROUPS: Groups[Site] = {
         "crash-keep-alive": partial(routing.check_crashing_request, at_home=1, earlier_requests=3),
         "crash-three": partial(routing.check_crashing_request, at_home=3),
     },
-    "more": {"idle-service": drills.check_idle_service, "fault": drills.check_fault_without_standby},
+    "more": {
+        "idle-service": drills.check_idle_service,
+        "fault": drills.check_fault_without_standby,
+        "proof-302": partial(drills.check_proof, status=302),
+    },
     "starvation": {f"starved-pair-{it}": partial(starvation.check_starved_pair, gateways=it) for it in (1, 2)},
     "deployments": {f"deployment-{it}": partial(deployments.check_deployment, seed=it) for it in range(30)},
 }
