@@ -65,7 +65,7 @@ fn open_browser(url: &str) -> std::io::Result<NamedTempFile> {
         .suffix(".html")
         .tempfile_in(home)?;
     write!(file, "<meta http-equiv=refresh content='0; url={url}'>")?;
-    let mut opener = Command::new("xdg-open");
+    let mut opener = Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" });
     opener.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     // Use a separate process group, so Ctrl-C does not reach the browser.
     opener.arg(file.path()).process_group(0).spawn()?;

@@ -15,6 +15,7 @@ mod kubectl;
 mod local;
 mod machine;
 mod memory;
+mod platform;
 #[cfg(test)]
 mod reference;
 mod regions;
@@ -63,6 +64,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 fn execute_command(cli: Cli) -> CliResult<ExitCode> {
+    platform::check_platform(&cli.command, std::env::consts::OS)?;
     if cli.global.die_with_parent {
         launch::die_with_parent()?;
     }

@@ -18,6 +18,8 @@ pub mod oidc;
 #[doc(hidden)]
 pub mod own_address;
 pub mod pending_handshakes;
+#[doc(hidden)]
+pub mod platform;
 pub mod probe;
 pub mod resolver;
 pub mod roots;

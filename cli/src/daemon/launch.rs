@@ -7,10 +7,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use crate::{
-    failure::{CliResult, OrFail},
-    render::print_stderr,
-};
+use crate::{failure::CliResult, render::print_stderr};
 
 /// The exit codes that shells use for a command that is missing or not executable.
 const NOT_FOUND: u8 = 127;
@@ -37,7 +34,15 @@ pub(crate) fn exec_application(command: &[String]) -> ExitCode {
 }
 
 /// Makes the kernel kill this process when its parent exits, even if the parent is killed.
+#[cfg(target_os = "linux")]
 pub(crate) fn die_with_parent() -> CliResult {
+    use crate::failure::OrFail;
+
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .or_fail_with("--die-with-parent")
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn die_with_parent() -> CliResult {
+    Err(crate::failure::CliError::usage("--die-with-parent needs Linux"))
 }

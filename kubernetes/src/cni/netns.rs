@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     io,
     net::{IpAddr, SocketAddr, UdpSocket},
-    os::{fd::AsRawFd, unix::fs::MetadataExt},
+    os::unix::fs::MetadataExt,
     path::Path,
     thread,
 };
@@ -51,20 +51,33 @@ impl PodNetwork {
 
     /// Runs `work` on a new thread in the namespace, and blocks until it ends. Its child processes inherit the namespace.
     pub(super) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        let enter_and_work = || {
-            #[expect(unsafe_code, reason = "the standard library has no setns")]
-            // SAFETY: the call takes no pointers, the descriptor is open, and only this thread changes its namespace.
-            let status = unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) };
-            match status {
-                0 => Ok(work()),
-                _ => Err(io::Error::last_os_error()),
-            }
-        };
+        let enter_and_work = || enter_namespace(&self.0).map(|()| work());
         thread::scope(|scope| {
             let ended = thread::Builder::new().spawn_scoped(scope, enter_and_work)?.join();
             ended.map_err(|_| io::Error::other("the thread in the network namespace panicked"))?
         })
     }
+}
+
+#[cfg(target_os = "linux")]
+fn enter_namespace(namespace: &File) -> io::Result<()> {
+    use std::os::fd::AsRawFd;
+
+    #[expect(unsafe_code, reason = "the standard library has no setns")]
+    // SAFETY: the call takes no pointers, the descriptor is open, and only this thread changes its namespace.
+    let status = unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) };
+    match status {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn enter_namespace(_namespace: &File) -> io::Result<()> {
+    Err(io::Error::new(
+        io::ErrorKind::Unsupported,
+        "network namespaces need Linux",
+    ))
 }
 
 /// A route to a local address has that address as its source. Connecting a UDP socket sends nothing.

@@ -5,11 +5,11 @@ use std::{io, net::SocketAddr, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rustix::io::Errno;
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::SockRef;
 use thiserror::Error;
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
-use super::listen::set_socket_options;
+use super::{listen::set_socket_options, platform::open_nonblocking_socket};
 
 #[doc(hidden)]
 pub use crate::compat::net_dial::*;
@@ -78,7 +78,7 @@ pub async fn dial_address_from(
     timeout: Duration,
 ) -> Result<TcpStream, DialError> {
     let connect = async {
-        let socket = Socket::new(Domain::for_address(from), Type::STREAM.nonblocking(), None)?;
+        let socket = open_nonblocking_socket(from)?;
         set_socket_options(&socket)?;
         socket.set_reuse_address(true)?;
         socket.bind(&from.into())?;
@@ -111,8 +111,7 @@ async fn limit_connect(
 /// # Errors
 /// Fails if no socket can be created or there is no route.
 pub fn start_connect(address: SocketAddr) -> io::Result<TcpStream> {
-    let kind = Type::STREAM.nonblocking();
-    let socket = Socket::new(Domain::for_address(address), kind, Some(Protocol::TCP))?;
+    let socket = open_nonblocking_socket(address)?;
     socket.set_tcp_nodelay(true)?;
     // The handshake's last ACK then travels with the first data, which saves a packet.
     #[cfg(target_os = "linux")]

@@ -16,7 +16,10 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::pending_handshakes::{self, PendingHandshake, PendingHandshakes};
+use super::{
+    pending_handshakes::{self, PendingHandshake, PendingHandshakes},
+    platform::read_tracked_destination,
+};
 use crate::{
     ops::{LogThrottle, MetricsRegistry},
     runtime::{
@@ -101,10 +104,8 @@ pub fn set_socket_options(socket: &Socket) -> io::Result<()> {
 
 /// Returns the original destination of a redirected connection (`SO_ORIGINAL_DST`), or `None` for a direct one.
 pub fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
-    let (socket, own) = (SockRef::from(stream), stream.local_addr().ok()?);
-    // A dual-stack socket may have an IPv4 or an IPv6 peer, so query both families.
-    let original = socket.original_dst_v4().or_else(|_| socket.original_dst_v6());
-    let original = original.ok()?.as_socket()?;
+    let own = stream.local_addr().ok()?;
+    let original = read_tracked_destination(stream).ok()?.as_socket()?;
     (original != SocketAddr::new(own.ip().to_canonical(), own.port())).then_some(original)
 }
 

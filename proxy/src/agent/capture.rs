@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh::{
-    net::listen::reset_on_close,
+    net::{listen::reset_on_close, platform::read_tracked_destination},
     ops::MetricsRegistry,
     runtime::{ExitPolicy, Readiness, ReadinessGuard, TaskSupervisor, clock},
 };
@@ -246,7 +246,7 @@ async fn probe_capture_rules(marker: Ipv4Addr) -> io::Result<CaptureRuleEvidence
     // Close with a reset, so that no socket stays in TIME_WAIT.
     reset_on_close(&client);
     let (server, _) = listener.accept().await?;
-    Ok(match rustix::net::sockopt::ip_original_dst(&server) {
+    Ok(match read_tracked_destination(&server) {
         _ if is_redirected => CaptureRuleEvidence::Marker,
         Ok(_) => CaptureRuleEvidence::Tracking,
         Err(_) => CaptureRuleEvidence::None,

@@ -67,7 +67,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "cli/src",
-        "args help hint kubeconfig machine memory yaml connect regions render kubectl daemon cmd dashboard local demo",
+        "args help hint kubeconfig machine memory platform yaml connect regions render kubectl \
+         daemon cmd dashboard local demo",
     ),
 ];
 

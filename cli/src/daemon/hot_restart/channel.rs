@@ -18,6 +18,10 @@ use tokio::{
 
 /// Far above the state of a proxy with all Consul checks and loopback ports in use.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
+#[cfg(target_os = "linux")]
+const RECEIVE_FLAGS: RecvFlags = RecvFlags::CMSG_CLOEXEC;
+#[cfg(not(target_os = "linux"))]
+const RECEIVE_FLAGS: RecvFlags = RecvFlags::empty();
 
 /// A supervisor can be many releases older than its workers and the command, so these must not change.
 #[derive(Debug, Serialize, Deserialize)]
@@ -95,7 +99,7 @@ fn receive_with_file(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize,
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let buffers = &mut [IoSliceMut::new(buffer)];
-    let received = rustix::net::recvmsg(socket, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let received = rustix::net::recvmsg(socket, buffers, &mut control, RECEIVE_FLAGS)?;
     let file = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,

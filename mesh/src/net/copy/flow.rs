@@ -9,8 +9,10 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use metrics::Counter;
+#[cfg(target_os = "linux")]
+use tokio::io::Interest;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    io::{AsyncRead, AsyncWrite, ReadBuf},
     net::tcp::{ReadHalf, WriteHalf},
 };
 

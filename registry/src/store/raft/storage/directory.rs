@@ -7,10 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use rustix::{
-    fs::{FallocateFlags, fallocate, statvfs},
-    io::Errno,
-};
+use rustix::fs::statvfs;
 
 use super::files::{FileSystem, StorageFile};
 
@@ -33,7 +30,13 @@ pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Preallocates space up to `upto` without changing the file length. A no-op on file systems without `fallocate`.
+#[cfg(target_os = "linux")]
 pub(super) fn preallocate_file(file: &fs::File, upto: u64) -> io::Result<()> {
+    use rustix::{
+        fs::{FallocateFlags, fallocate},
+        io::Errno,
+    };
+
     loop {
         match fallocate(file, FallocateFlags::KEEP_SIZE, 0, upto.max(1)) {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => return Ok(()),
@@ -41,6 +44,11 @@ pub(super) fn preallocate_file(file: &fs::File, upto: u64) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn preallocate_file(_file: &fs::File, _upto: u64) -> io::Result<()> {
+    Err(io::Error::new(io::ErrorKind::Unsupported, "a registry needs Linux"))
 }
 
 impl FileSystem for DataDirectory {
