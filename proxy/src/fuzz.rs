@@ -1,13 +1,22 @@
 //! Fuzz entry points for this crate's private parsers of untrusted input. Does no I/O.
 
-use bytes::BytesMut;
-use http::{HeaderValue, Method, Version, header::HOST};
+use std::{
+    slice::Chunks,
+    task::{Context, Poll, Waker},
+};
+
+use bytes::{Bytes, BytesMut};
+use http::{
+    HeaderMap, HeaderValue, Method, Version,
+    header::{CONTENT_TYPE, HOST},
+};
 use mesh::identity::jwt::KeySet;
 
 use crate::{
+    edge::{grpc_web::GrpcWebBody, proxy_protocol::parse_proxy_header},
     http::{
         authority_header::AuthorityRewriter,
-        body::BodyFrame,
+        body::{BodyError, BodyFrame, ReadBody},
         http1::{
             BodyFraming,
             framing::DecodeStep,
@@ -15,7 +24,11 @@ use crate::{
         },
         mux,
     },
-    outbound::routing::request_target,
+    outbound::{
+        egress::gateway::protocol::{self, ConnectRequest},
+        routing::request_target,
+    },
+    telemetry::context::TraceContext,
 };
 
 /// Rewrites `:authority` in the bytes of a Workload API client, which arrive `chunk_bytes` at a time.
@@ -98,7 +111,7 @@ pub struct ParsedHttp1Message {
 
 fn decode_message(
     start: String,
-    headers: &http::HeaderMap,
+    headers: &HeaderMap,
     mut framing: BodyFraming,
     mut bytes: BytesMut,
 ) -> Option<ParsedHttp1Message> {
@@ -149,4 +162,66 @@ pub fn http1_response(bytes: &[u8]) -> Option<ParsedHttp1Message> {
     let head = parse_response(&mut bytes).ok()??;
     let start = head.parts.status.as_str().to_owned();
     decode_message(start, &head.parts.headers, head.framing, bytes)
+}
+
+/// Returns the length of the PROXY protocol header that starts `bytes`: 0 if it is incomplete, `None` if it is rejected.
+#[doc(hidden)]
+#[must_use]
+pub fn proxy_header_length(bytes: &[u8]) -> Option<usize> {
+    Some(parse_proxy_header(bytes).ok()?.map_or(0, |header| header.length))
+}
+
+struct ChunkedInput<'a>(Chunks<'a, u8>);
+
+impl ReadBody for ChunkedInput<'_> {
+    fn poll_frame(&mut self, _cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+        Poll::Ready(Ok(self.0.next().map(Bytes::copy_from_slice).map(BodyFrame::Data)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        false
+    }
+}
+
+/// Decodes the body of a gRPC-Web request, which arrives `chunk_bytes` at a time.
+#[doc(hidden)]
+#[must_use]
+pub fn grpc_web_body(content_type: &[u8], body: &[u8], chunk_bytes: usize) -> Option<Vec<u8>> {
+    let mut headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_bytes(content_type).ok()?)]);
+    let mut body = GrpcWebBody::translate_request(&mut headers, ChunkedInput(body.chunks(chunk_bytes)));
+
+    let mut decoded = Vec::new();
+    while let Poll::Ready(frame) = body.poll_frame(&mut Context::from_waker(Waker::noop()))
+        && let Some(BodyFrame::Data(data)) = frame.ok()?
+    {
+        decoded.extend_from_slice(&data);
+    }
+    Some(decoded)
+}
+
+/// Whether the next hop gets the trace context of an HTTP/1 request unchanged. `None` if the request has none.
+#[doc(hidden)]
+#[must_use]
+pub fn trace_context_round_trips(request: &[u8]) -> Option<bool> {
+    let mut headers = parse_request(&mut BytesMut::from(request)).ok()??.parts.headers;
+    let mut context = TraceContext::extract(&headers)?;
+    context.is_sampled = context.is_sampled.or(Some(false));
+    context.inject(&mut headers);
+    Some(TraceContext::extract(&headers) == Some(context))
+}
+
+/// Whether a request to an egress gateway means the same after it is encoded again. `None` if it is rejected.
+#[doc(hidden)]
+#[must_use]
+pub fn egress_request_round_trips(head: &[u8]) -> Option<bool> {
+    let request = ConnectRequest::parse(head)?;
+    let again = request.encode().and_then(|text| ConnectRequest::parse(text.as_bytes()));
+    Some(again == Some(request))
+}
+
+/// Whether an egress gateway's response opens the tunnel.
+#[doc(hidden)]
+#[must_use]
+pub fn egress_response_opens_tunnel(head: &[u8]) -> bool {
+    protocol::parse_response(head, "example.com:443").is_ok()
 }

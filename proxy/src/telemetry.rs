@@ -3,7 +3,7 @@
 
 mod buckets;
 mod chain;
-mod context;
+pub(crate) mod context;
 mod edge;
 mod first_response;
 mod load;

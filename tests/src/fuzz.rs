@@ -2,6 +2,7 @@
 //! the stored corpus and a few thousand mutations. A target may reject any input, but must not panic, and accepted
 //! input must satisfy the target's assertions.
 
+mod edge;
 mod hyper_oracle;
 mod rules;
 mod seeds;
@@ -22,6 +23,7 @@ use prost::Message;
 use proto::{admin::v1 as admin, raft::v1 as raft, registry::v1 as pb};
 use registry::authority::IssuingCa;
 
+pub use edge::{fuzz_egress_connect, fuzz_grpc_web, fuzz_proxy_protocol, fuzz_trace_context};
 pub use rules::{fuzz_migration, fuzz_object_parser, fuzz_route_matching};
 pub use seeds::build_seed_inputs;
 
@@ -52,6 +54,10 @@ pub const TARGETS: &[FuzzTarget] = &[
     ("http1_request", fuzz_http1_request),
     ("http1_response", fuzz_http1_response),
     ("frames", fuzz_mux_frames),
+    ("proxy_protocol", fuzz_proxy_protocol),
+    ("grpc_web", fuzz_grpc_web),
+    ("trace_context", fuzz_trace_context),
+    ("egress_connect", fuzz_egress_connect),
     ("workload_api", fuzz_workload_api),
     ("rate_limit_call", fuzz_rate_limit_call),
     ("opa", fuzz_opa_check),

@@ -82,7 +82,7 @@ impl GrpcWebEncoding {
 }
 
 /// A request body that is decoded if it is gRPC-Web text.
-pub(super) struct GrpcWebBody<B> {
+pub(crate) struct GrpcWebBody<B> {
     body: B,
     /// The characters of an incomplete group. `None` if the body passes unchanged.
     text: Option<Vec<u8>>,
@@ -94,7 +94,7 @@ impl<B> GrpcWebBody<B> {
     }
 
     /// Makes a gRPC request of a gRPC-Web request.
-    pub(super) fn translate_request(headers: &mut HeaderMap, body: B) -> Self {
+    pub(crate) fn translate_request(headers: &mut HeaderMap, body: B) -> Self {
         let is_text = replace_content_type(headers, TEXT, GRPC);
         replace_content_type(headers, BINARY, GRPC);
         headers.insert(TE, HeaderValue::from_static("trailers"));

@@ -22,15 +22,15 @@ const V2_UNIX_STREAM: u8 = 0x31;
 
 /// A complete PROXY protocol header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ProxyHeader {
+pub(crate) struct ProxyHeader {
     /// Its size in bytes. The client's data follows.
-    pub(super) length: usize,
+    pub(crate) length: usize,
     /// The source and the destination. `None` for the load balancer's own connections, such as health checks.
     pub(super) addresses: Option<(SocketAddr, SocketAddr)>,
 }
 
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub(super) enum ProxyHeaderError {
+pub(crate) enum ProxyHeaderError {
     #[error("missing PROXY protocol header; enable it in the load balancer")]
     Missing,
     #[error("PROXY protocol header is too long")]
@@ -40,7 +40,7 @@ pub(super) enum ProxyHeaderError {
 }
 
 /// Parses the header at the start of `bytes`. Returns `None` if it is incomplete.
-pub(super) fn parse_proxy_header(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
+pub(crate) fn parse_proxy_header(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
     if bytes.starts_with(V1_PREFIX) {
         parse_v1(bytes)
     } else if bytes.starts_with(V2_SIGNATURE) {

@@ -21,11 +21,11 @@ fn set_header(headers: &mut HeaderMap, name: HeaderName, text: String) {
 
 /// The trace and parent span that a request belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TraceContext {
+pub(crate) struct TraceContext {
     pub(super) trace: u128,
     pub(super) span: u64,
     /// `None` leaves the sampling decision to the receiver.
-    pub(super) is_sampled: Option<bool>,
+    pub(crate) is_sampled: Option<bool>,
 }
 
 fn parse_hex_id<const N: usize>(text: &str) -> Option<u128> {
@@ -82,7 +82,7 @@ impl TraceContext {
     }
 
     /// Extracts the context from request headers. Returns `None` if it is missing or malformed.
-    pub(super) fn extract(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn extract(headers: &HeaderMap) -> Option<Self> {
         let text = |name| get_header_str(headers, name);
         let single = text(TRACEPARENT).and_then(parse_traceparent);
         if let Some(context) = single.or_else(|| parse_b3(text(B3)?)) {
@@ -116,7 +116,7 @@ impl TraceContext {
     }
 
     /// Writes this context to the headers, in every format already present, or as `traceparent` if there is none.
-    pub(super) fn inject(self, headers: &mut HeaderMap) {
+    pub(crate) fn inject(self, headers: &mut HeaderMap) {
         let Self { trace, span, .. } = self;
         let sampled = u8::from(self.is_sampled == Some(true));
         let (in_one, in_many) = (headers.contains_key(B3), headers.contains_key(B3_TRACE));

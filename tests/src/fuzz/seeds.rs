@@ -233,6 +233,25 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
             "outbound_.80_._.pay.shop.svc.cluster.local",
             "outbound_.80_.ep-1_.pay.shop.svc.cluster.local",
         ]),
+        "proxy_protocol" => texts(&[
+            "PROXY TCP4 192.0.2.1 192.0.2.2 50000 443\r\nGET",
+            "PROXY TCP6 2001:db8::1 ::ffff:192.0.2.2 1 80\r\nGET",
+            "\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x01\x0a\0\0\x02\x40\0\0\x50GET",
+        ]),
+        "grpc_web" => texts(&[
+            "application/grpc-web-text+proto\nYQ==YmM=\r\nZGVm",
+            "application/grpc-web\nabcdef",
+        ]),
+        "trace_context" => texts(&[
+            "GET / HTTP/1.1\r\nhost: a\r\ntraceparent: 00-0123456789abcdef0123456789abcdef-0123456789abcdef-01\r\n\r\n",
+            "GET / HTTP/1.1\r\nhost: a\r\nb3: 0123456789ABCDEF-0123456789abcdef-d\r\n\r\n",
+            "GET / HTTP/1.1\r\nhost: a\r\nx-b3-traceid: 0123456789abcdef\r\nx-b3-spanid: 0123456789abcdef\r\n\r\n",
+        ]),
+        "egress_connect" => texts(&[
+            "CONNECT example.com:443 HTTP/1.1\r\nx-isthmus-originate-tls: h2\r\n\r\n",
+            "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nx-isthmus-server-name: example.com\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nx-isthmus-error: none\r\n\r\n",
+        ]),
         "hello" => vec![encode_client_hello()],
         "dns_request" => vec![
             encode_dns_query("pay.shop.svc.clusterset.local", 1),

@@ -41,7 +41,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "proxy/src",
         "addresses alt_names child error http local_grpc secrets spiffe telemetry inbound outbound rate_limit_service config \
-         agent reload consul fuzz pages app run shared edge",
+         agent reload consul pages app run shared edge fuzz",
     ),
     (
         "proxy/src/outbound",

@@ -2,6 +2,6 @@
 //! gateway is a proxy whose inbound side serves that tunnel itself, so it shares admission, limits and drain.
 
 pub(crate) mod client;
-mod protocol;
+pub(crate) mod protocol;
 mod routes;
 pub(crate) mod server;

@@ -28,7 +28,7 @@ const ALPN_NAMES: [(Protocol, &str); 4] = [
 
 /// A client's request to a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ConnectRequest {
+pub(crate) struct ConnectRequest {
     pub(super) target: EgressGatewayTarget,
     /// Set if the client sends plain text that the gateway must encrypt.
     pub(super) tls: Option<Protocol>,
@@ -36,7 +36,7 @@ pub(super) struct ConnectRequest {
 
 impl ConnectRequest {
     /// Returns `None` if a name is no valid host. Names come from the application, and must not add headers.
-    pub(super) fn encode(&self) -> Option<String> {
+    pub(crate) fn encode(&self) -> Option<String> {
         let target = Some(&self.target).filter(|target| is_valid_target(target))?;
         let authority = format_host_port(&target.host, target.port);
         let alpn = ALPN_NAMES.iter().find(|(alpn, _)| Some(*alpn) == self.tls);
@@ -49,7 +49,7 @@ impl ConnectRequest {
         Some(format!("CONNECT {authority} HTTP/1.1\r\n{headers}\r\n"))
     }
 
-    pub(super) fn parse(head: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(head: &[u8]) -> Option<Self> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
         if request.parse(head).ok()?.is_partial() || request.method != Some("CONNECT") {
@@ -92,7 +92,7 @@ pub(super) fn encode_response(error: Option<&OutboundError>) -> String {
 }
 
 /// Parses the gateway's response. `target` names the host in errors.
-pub(super) fn parse_response(head: &[u8], target: &str) -> Result<(), OutboundError> {
+pub(crate) fn parse_response(head: &[u8], target: &str) -> Result<(), OutboundError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
     let is_complete = response.parse(head).is_ok_and(|status| status.is_complete());

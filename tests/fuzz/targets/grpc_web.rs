@@ -1,0 +1,4 @@
+//! The libFuzzer entry point for `tests::fuzz::fuzz_grpc_web`.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| tests::fuzz::fuzz_grpc_web(data));
