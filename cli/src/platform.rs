@@ -16,10 +16,11 @@ pub(crate) fn check_platform(command: &CliCommand, system: &str) -> CliResult {
 
 fn needs_linux(command: &CliCommand) -> bool {
     match command {
-        CliCommand::Registry(args) => matches!(
-            args.command,
-            None | Some(RegistryCommand::Init { .. } | RegistryCommand::Snapshot(SnapshotCommand::Restore { .. }))
-        ),
+        CliCommand::Registry(args) => match &args.command {
+            None | Some(RegistryCommand::Init { .. }) => true,
+            Some(RegistryCommand::Snapshot(SnapshotCommand::Restore { config, .. })) => config.is_some(),
+            Some(_) => false,
+        },
         CliCommand::Up(_)
         | CliCommand::Run(_)
         | CliCommand::Demo(_)
@@ -50,6 +51,8 @@ mod tests {
             ("isthmus status", true),
             ("isthmus registry node-token", true),
             ("isthmus registry init --config registry.toml", false),
+            ("isthmus registry snapshot restore saved", true),
+            ("isthmus registry snapshot restore saved --config registry.toml", false),
             ("isthmus capture show", false),
             ("isthmus demo", false),
         ] {
