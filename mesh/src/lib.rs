@@ -18,7 +18,7 @@ pub mod subscribe;
 pub mod telemetry;
 
 #[doc(hidden)]
-pub use mesh_core::phrases;
+pub use mesh_core::{codes, phrases};
 pub use mesh_core::{edge, health, limits, quota, route, traffic, yaml};
 
 pub mod model {

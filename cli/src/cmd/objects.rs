@@ -15,6 +15,7 @@ mod send;
 mod walk;
 
 use mesh::{
+    codes::ApplyResult,
     input::one_line,
     model::{CatalogResource, CatalogUpdate, ConfigObject, Cursor, ObjectId, Timestamp, View},
     rules::{ObjectKind, Spec, expiry, parse_stored_object},
@@ -141,7 +142,12 @@ pub(super) async fn diff_objects(context: &CommandContext, args: DiffArgs) -> Cl
         .iter()
         .filter_map(|run| run.reply.as_ref().ok()?.result.as_ref())
         .flat_map(|reply| &reply.outcomes)
-        .any(|it| matches!(it.change.as_str(), "created" | "changed" | "removed"));
+        .any(|it| {
+            matches!(
+                ApplyResult::from_code(&it.change),
+                ApplyResult::Created | ApplyResult::Changed | ApplyResult::Removed
+            )
+        });
     print_results(context, runs, &sources, ResultFormat::Diff)?;
     if differs && args.exit_code {
         return Err(CliError::failed("the stored objects differ from the files"));
@@ -189,16 +195,19 @@ pub(super) async fn delete_objects(context: &CommandContext, args: DeleteArgs) -
     let of_istio = is_gateway.then(|| request.clone());
     let mut reply = rpc!(client.apply(request)).await?;
     // On the command line, `gateway` means Istio's kind if the Gateway API's has no object of this name.
-    if let Some(mut request) = of_istio.filter(|_| reply.outcomes.iter().all(|it| it.change == "absent")) {
+    if let Some(mut request) = of_istio.filter(|_| reply.outcomes.iter().all(|it| it.change == ApplyResult::Absent)) {
         for name in &mut request.removed {
             mesh::rules::gateway::ISTIO_GATEWAY_KIND.clone_into(&mut name.kind);
         }
         let second = rpc!(client.apply(request)).await?;
-        if second.outcomes.iter().all(|it| it.change != "absent") {
+        if second.outcomes.iter().all(|it| it.change != ApplyResult::Absent) {
             reply = second;
         }
     }
-    let absent = reply.outcomes.iter().find(|outcome| outcome.change == "absent");
+    let absent = reply
+        .outcomes
+        .iter()
+        .find(|outcome| outcome.change == ApplyResult::Absent);
     if let Some(absent) = absent.filter(|_| sources.is_empty()) {
         let text = absent.findings.first().map(|finding| finding.text.as_str());
         return Err(CliError::not_found(text.unwrap_or("there is no such object")));

@@ -12,7 +12,7 @@ use axum::{
 };
 use futures_util::{StreamExt, stream};
 use maud::{Markup, html};
-use mesh::runtime::clock;
+use mesh::{codes::EVACUATION_KIND, runtime::clock};
 use proto::admin::v1::{Drill, Status};
 use serde::de::DeserializeOwned;
 
@@ -94,7 +94,7 @@ where
 
 /// Whether this is an evacuation that holds until it is undone, and not a drill.
 pub(super) fn is_standing_evacuation(drill: &Drill) -> bool {
-    drill.kind == "evacuation"
+    drill.kind == EVACUATION_KIND
 }
 
 fn render_drill_banners(drills: &[Drill], own: &str, now_ms: i64) -> Markup {

@@ -12,7 +12,10 @@ use kube::{
     core::{ApiResource, DynamicObject},
     runtime::reflector::Store,
 };
-use mesh::rules::drill::{describe_drill, parse_drill_spec};
+use mesh::{
+    rules::drill::{describe_drill, parse_drill_spec},
+    traffic::verdict::{INTERRUPTED, RUNNING, SUCCEEDED},
+};
 use proto::admin::v1 as pb;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -185,7 +188,7 @@ impl<R: DrillApi> DrillRunner<'_, R> {
         // Ignore a failure to end the drill: without renewals it expires shortly.
         let _ = self.registry.end(id.to_owned()).await;
         let message = "the registry has no report of this drill, for example because an older controller started it";
-        Ok(json!({"phase": "Ended", "outcome": "INTERRUPTED", "message": message}))
+        Ok(json!({"phase": "Ended", "outcome": INTERRUPTED, "message": message}))
     }
 
     async fn renew_forever(&self, id: &str) -> Infallible {
@@ -205,7 +208,7 @@ impl<R: DrillApi> DrillRunner<'_, R> {
         let mut not_found = 0;
         while self.latest_object().is_some() && not_found < NOT_FOUND_MAX {
             match self.registry.fetch(id.to_owned()).await {
-                Ok(run) if run.outcome != "RUNNING" => return Some(run),
+                Ok(run) if run.outcome != RUNNING => return Some(run),
                 Ok(_) => not_found = 0,
                 Err(error) if is_not_found(&error) => not_found += 1,
                 Err(error) => warn!(%error, id, "cannot get the state of the drill; retrying"),
@@ -254,8 +257,8 @@ fn build_run_request(drill: &DynamicObject) -> Result<pb::RunDrillRequest, Strin
 
 fn build_status(run: &pb::DrillRun) -> Value {
     let phase = match run.outcome.as_str() {
-        "RUNNING" => "Running",
-        "SUCCEEDED" | "INTERRUPTED" => "Ended",
+        RUNNING => "Running",
+        SUCCEEDED | INTERRUPTED => "Ended",
         _ => "Failed",
     };
     let message = match &run.verdict {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use mesh::{
+    codes::ApplyResult,
     model::{BODY_BYTES_MAX, RegionId},
     rules::{FieldFinding, FindingSeverity, ObjectKind, access::unreadable::UnreadableFallback},
 };
@@ -242,7 +243,8 @@ impl RegistrySyncState {
         }
         let outcomes = reply.outcomes.iter();
         let outcomes = outcomes.filter_map(|outcome| Some((key_from_proto(outcome.name.as_ref()?)?, outcome)));
-        let (refused, done): (Vec<_>, Vec<_>) = outcomes.partition(|(_, outcome)| outcome.change == "refused");
+        let (refused, done): (Vec<_>, Vec<_>) =
+            outcomes.partition(|(_, outcome)| outcome.change == ApplyResult::Refused);
         let mut newly_rejected = self.reject_unanswered(wanted, reply);
         let is_done = refused.is_empty();
         for (name, outcome) in refused {

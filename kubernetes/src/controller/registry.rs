@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use mesh::{
+    codes::ApplyResult,
     identity::{ExpectedPeer, LocalIdentity, SystemRole},
     model::RegionId,
     net::{
@@ -251,7 +252,12 @@ impl SyncSession<'_> {
         for (name, why) in &self.state.handle_reply(newest, &reply) {
             warn!(object = %name, "registry refused the object: {why}");
         }
-        let changes = ["created", "changed", "removed", "refused"];
+        let changes = [
+            ApplyResult::Created,
+            ApplyResult::Changed,
+            ApplyResult::Removed,
+            ApplyResult::Refused,
+        ];
         let [created, changed, removed, refused] =
             changes.map(|change| reply.outcomes.iter().filter(|one| one.change == change).count());
         if refused == 0 && created + changed + removed > 0 {

@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::StreamExt;
 use kube::{Client, ResourceExt, core::DynamicObject, runtime::reflector::Store};
-use mesh::{rules::API_VERSION, runtime::clock};
+use mesh::{codes::ApplyResult, rules::API_VERSION, runtime::clock};
 use proto::admin::v1 as pb;
 use serde_json::json;
 use tracing::warn;
@@ -116,8 +116,8 @@ fn plan_write_from_reply(
         return Some(set_finalizers(source, object.metadata.name.as_deref()?, &[]));
     }
     let outcome = reply.outcomes.first()?;
-    let outcome = match outcome.change.as_str() {
-        "refused" => ObjectSyncOutcome::Refused {
+    let outcome = match ApplyResult::from_code(&outcome.change) {
+        ApplyResult::Refused => ObjectSyncOutcome::Refused {
             findings: findings_from_outcome(outcome),
             has_older: false,
         },

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh::{
+    codes::VerdictCause,
     model::{EndpointState, RegionId, ServiceName},
     route::{
         scope_contains,
@@ -259,15 +260,15 @@ impl DrillMonitor {
         );
         if let Some(breach) = find_harm(self.guards(), &self.tally.baseline, stats, elapsed) {
             let cause = if breach.guard.is_empty() {
-                "not-served"
+                VerdictCause::NotServed
             } else {
-                "breach"
+                VerdictCause::Breach
             };
-            return Some(self.breach.insert(breach).to_verdict(cause));
+            return Some(self.breach.insert(breach).to_verdict(cause.code()));
         }
         let is_blind = Duration::from_millis(now_ms.saturating_sub(heard_at_ms)) > NO_DATA_TIMEOUT;
         (is_blind && !self.guards().is_empty()).then(|| pb::DrillVerdict {
-            cause: "no-measurements".to_owned(),
+            cause: VerdictCause::NoMeasurements.into(),
             text: format!(
                 "no measurements from the proxies of {} for {} s, so the guards cannot be checked",
                 run.origin,

@@ -12,7 +12,7 @@ use crate::{assert_no_violations, read_source_files};
 const LAYERS: &[(&str, &str)] = &[
     (
         "mesh/core/src",
-        "phrases input names yaml spiffe model limits rules view traffic access route quota edge health",
+        "codes phrases input names yaml spiffe model limits rules view traffic access route quota edge health",
     ),
     (
         "mesh/src",

@@ -16,7 +16,7 @@ mod trust_domains;
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use mesh::{edge::INGRESS_WARNING_PREFIX, model::Timestamp};
+use mesh::{codes::ProbeFault, edge::INGRESS_WARNING_PREFIX, model::Timestamp};
 use proto::admin::v1::{NodeFacts, Reach};
 
 use self::clocks::ClockOffsets;
@@ -183,21 +183,21 @@ fn extract_node_diagnosis(probe: &NodeProbe) -> Option<NodeDiagnosis<'_>> {
 }
 
 /// Whether a probe failed because nothing listens, as opposed to a TLS or other error.
-fn is_port_closed(fault: &str) -> bool {
-    matches!(fault, "refused" | "silent")
+fn is_port_closed(fault: ProbeFault) -> bool {
+    matches!(fault, ProbeFault::Refused | ProbeFault::Silent)
 }
 
 /// Members that did not respond to the operator, and none of whose ports any node reaches.
 fn find_down_nodes(inputs: &DoctorInputs, reports: &[NodeDiagnosis<'_>]) -> BTreeSet<u64> {
     let silent = inputs.probes.iter().filter_map(|probe| match &probe.outcome {
-        NodeProbeOutcome::Unreached(unreached) if is_port_closed(unreached.reason_code()) => probe.node,
+        NodeProbeOutcome::Unreached(unreached) if is_port_closed(unreached.fault()) => probe.node,
         _ => None,
     });
     let is_unseen = |node: &u64| {
         let name = node.to_string();
         let reach = reports.iter().flat_map(|report| &report.facts.reach);
         let of_node = reach.filter(|reach| reach.kind == "node" && reach.target == name);
-        let faults: Vec<_> = of_node.map(|reach| reach.fault.as_str()).collect();
+        let faults: Vec<_> = of_node.map(|reach| ProbeFault::from_code(&reach.fault)).collect();
         !faults.is_empty() && faults.into_iter().all(is_port_closed)
     };
     silent.filter(is_unseen).collect()

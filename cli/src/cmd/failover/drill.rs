@@ -19,8 +19,9 @@ mod testing;
 use std::path::Path;
 
 use mesh::{
+    codes::VerdictCause,
     runtime::clock,
-    traffic::verdict::{FAILED, SUCCEEDED},
+    traffic::verdict::{FAILED, INTERRUPTED, RUNNING, SKIPPED, SUCCEEDED},
 };
 use proto::admin::v1 as pb;
 
@@ -36,10 +37,6 @@ use crate::{
     failure::{CliError, CliExitCode, CliResult, OrFail},
     render::print_stderr,
 };
-
-const RUNNING: &str = "RUNNING";
-const INTERRUPTED: &str = "INTERRUPTED";
-const SKIPPED: &str = "SKIPPED";
 
 pub(crate) async fn run(context: &CommandContext, command: DrillCommand) -> CliResult {
     let client = context.connect_client().await?;
@@ -153,9 +150,9 @@ fn set_verdict(run: &mut pb::DrillRun, outcome: &str, verdict: pb::DrillVerdict)
     }
 }
 
-fn build_verdict(cause: &str, text: impl Into<String>) -> pb::DrillVerdict {
+fn build_verdict(cause: VerdictCause, text: impl Into<String>) -> pb::DrillVerdict {
     pb::DrillVerdict {
-        cause: cause.to_owned(),
+        cause: cause.into(),
         text: text.into(),
         ..pb::DrillVerdict::default()
     }

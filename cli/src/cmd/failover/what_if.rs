@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use mesh::route::what_if::{describe_scope, is_already_unserved};
+use mesh::{
+    codes::PredictionCause,
+    route::what_if::{describe_scope, is_already_unserved},
+};
 use proto::admin::v1 as pb;
 
 use crate::{
@@ -174,7 +177,7 @@ fn conclude(prediction: &pb::Prediction) -> String {
     let promoted = prediction
         .services
         .iter()
-        .filter(|it| it.problems.iter().any(|it| it.cause == "promote"));
+        .filter(|it| it.problems.iter().any(|it| it.cause == PredictionCause::Promote));
     let promoted = join_items(promoted.map(|it| &it.service), ", ");
     if !promoted.is_empty() {
         text += &format!("; a standby of {promoted} must be promoted");
@@ -196,18 +199,19 @@ fn suggest_next_commands(prediction: &pb::Prediction) -> String {
         return String::new();
     };
     let service = &first.service;
-    let command = match first.problems.first() {
-        Some(problem) if problem.cause == "denied" => format!("isthmus access report in {}", problem.region),
-        Some(problem) if matches!(&*problem.cause, "unreachable" | "failing") => "isthmus doctor".to_owned(),
-        Some(problem) if problem.blocks && !prediction.shared_only => format!("isthmus why {service}"),
-        Some(problem) if problem.blocks => format!("isthmus why {} {service}", scope.region),
+    let problem = first.problems.first();
+    let command = match problem.map(|it| (PredictionCause::from_code(&it.cause), it)) {
+        Some((PredictionCause::Denied, problem)) => format!("isthmus access report in {}", problem.region),
+        Some((PredictionCause::Unreachable | PredictionCause::Failing, _)) => "isthmus doctor".to_owned(),
+        Some((_, problem)) if problem.blocks && !prediction.shared_only => format!("isthmus why {service}"),
+        Some((_, problem)) if problem.blocks => format!("isthmus why {} {service}", scope.region),
         _ if worst.is_some() => "isthmus doctor".to_owned(),
         None if !prediction.missing.is_empty() => "isthmus doctor".to_owned(),
         warning => {
             // A small drill shows the capacity with little risk.
-            let is_unproven = warning.is_some_and(|problem| problem.cause == "unproven");
+            let is_unproven = matches!(warning, Some((PredictionCause::Unproven, _)));
             let mut problems = prediction.services.iter().flat_map(|it| &it.problems);
-            let has_writer = problems.any(|it| it.cause == "promote");
+            let has_writer = problems.any(|it| it.cause == PredictionCause::Promote);
             let percent = if is_unproven && !has_writer { "10" } else { "" };
             let flags = [
                 ("region", &*scope.region),

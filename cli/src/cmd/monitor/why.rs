@@ -4,6 +4,7 @@
 mod live;
 mod observed;
 
+use mesh::codes::CallVerdict;
 use proto::admin::v1::{ServiceHealth, WhyReply, WhyRequest};
 use serde::Serialize;
 
@@ -125,15 +126,19 @@ fn render_authorization(reply: &WhyReply) -> String {
             1 => String::new(),
             _ => format!(" at {}", admission.endpoints.join(", ")),
         };
-        text += &match (admission.verdict.as_str(), admission.text.as_str()) {
-            ("", "") => format!("policies{at}: none; every caller in the mesh that sees the service is allowed\n"),
-            ("", objects) => format!("policies{at}: {objects}; --caller NAMESPACE/ACCOUNT shows their verdict\n"),
-            ("unknown", why) => format!("policies{at}: {why}\n"),
+        text += &match (CallVerdict::from_code(&admission.verdict), admission.text.as_str()) {
+            (CallVerdict::None, "") => {
+                format!("policies{at}: none; every caller in the mesh that sees the service is allowed\n")
+            }
+            (CallVerdict::None, objects) => {
+                format!("policies{at}: {objects}; --caller NAMESPACE/ACCOUNT shows their verdict\n")
+            }
+            (CallVerdict::Unknown, why) => format!("policies{at}: {why}\n"),
             (verdict, why) => {
                 let verdict = match verdict {
-                    "asked" => "a provider decides:",
-                    "depends" => "depends on",
-                    "allowed" => "allowed:",
+                    CallVerdict::Asked => "a provider decides:",
+                    CallVerdict::Depends => "depends on",
+                    CallVerdict::Allowed => "allowed:",
                     _ => "refused:",
                 };
                 format!("{}{at}: {verdict} {why}\n", reply.caller)
@@ -145,7 +150,10 @@ fn render_authorization(reply: &WhyReply) -> String {
         ("the path", "--path"),
         ("the header", "-H NAME:VALUE"),
     ];
-    let conditional = reply.admissions.iter().filter(|one| one.verdict == "depends");
+    let conditional = reply
+        .admissions
+        .iter()
+        .filter(|one| one.verdict == CallVerdict::Depends);
     let needs = |(what, _): &(&str, &str)| conditional.clone().any(|one| one.text.contains(what));
     let flags: Vec<_> = flags.into_iter().filter(needs).map(|(_, flag)| flag).collect();
     if !flags.is_empty() {

@@ -1,7 +1,7 @@
 //! Sends one change to several regions: a dry run in all of them, then a commit in each. A refusal stops the run, but an
 //! unreachable region does not.
 
-use mesh::runtime::clock;
+use mesh::{codes::ApplyResult, runtime::clock};
 use proto::admin::v1::{ApplyChangeReply, ApplyChangeRequest, StatusRequest};
 
 use crate::{
@@ -69,7 +69,7 @@ impl RegionRun {
         match &self.reply {
             Ok(reply) => {
                 let mut outcomes = reply.result.iter().flat_map(|it| &it.outcomes);
-                reply.check_failed || outcomes.any(|it| it.change == "refused")
+                reply.check_failed || outcomes.any(|it| it.change == ApplyResult::Refused)
             }
             Err(error) => error.exit != CliExitCode::Unreachable,
         }

@@ -1,6 +1,7 @@
 //! Formats the result of `apply` and `lint`: one line per object, and one per finding with its file and line.
 
 use mesh::{
+    codes::CallVerdict,
     input::one_line,
     rules::{FieldFinding, FindingSeverity},
 };
@@ -136,22 +137,23 @@ impl ApplyReport {
         let lately = format!("in the last {}", format_millis(self.counted_ms));
         let mut text = String::new();
         for denied in &self.cut_off {
-            let (service, verdict, why) = (&denied.service, &denied.verdict, &denied.text);
+            let (service, why) = (&denied.service, &denied.text);
+            let verdict = CallVerdict::from_code(&denied.verdict);
             let caller = match denied.caller.as_str() {
                 "" => "anybody",
                 "none" => "callers without mutual TLS",
                 caller => caller,
             };
             let requests = format!("{} {lately}", pluralize(denied.requests, "request"));
-            let what = match verdict.as_str() {
-                "refused" => format!("{requests} would be refused: {why}"),
-                "partly" => format!("{requests}, some of which would be refused: {why}"),
+            let what = match verdict {
+                CallVerdict::Refused => format!("{requests} would be refused: {why}"),
+                CallVerdict::Partly => format!("{requests}, some of which would be refused: {why}"),
                 _ if caller == "anybody" => format!("depends on {why}"),
                 _ => format!("{requests}; whether they are refused depends on {why}"),
             };
             text += &format!("{caller} → {service}: {what}\n");
             // Suggest `isthmus tap --from` only for accounts of the local region, since it accepts no others.
-            if verdict == "depends" && caller.split('/').count() == 2 {
+            if verdict == CallVerdict::Depends && caller.split('/').count() == 2 {
                 text += &format!("  see its requests: isthmus tap {service} --from {caller}\n");
             }
         }

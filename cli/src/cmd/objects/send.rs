@@ -2,6 +2,7 @@
 //! are never sent.
 
 use mesh::{
+    codes::ApplyResult,
     model::Timestamp,
     rules::{ObjectOwner, expiry},
 };
@@ -37,15 +38,15 @@ pub(super) fn build_delete_request(sources: &[ObjectFromFile], dry_run: bool) ->
     for source in sources.iter().filter(|source| !source.is_skipped()) {
         removed.push(source.name.clone());
         outcomes.push(match &source.owner {
-            ObjectOwner::Unknown(error) => build_object_outcome(source, "refused", error),
+            ObjectOwner::Unknown(error) => build_object_outcome(source, ApplyResult::Refused, error),
             _ => ObjectOutcome {
                 name: Some(source.name.clone()),
-                change: "unchanged".to_owned(),
+                change: ApplyResult::Unchanged.into(),
                 ..ObjectOutcome::default()
             },
         });
     }
-    if outcomes.iter().any(|outcome| outcome.change == "refused") {
+    if outcomes.iter().any(|outcome| outcome.change == ApplyResult::Refused) {
         return Err(Box::new(ApplyReply {
             outcomes,
             ..ApplyReply::default()
@@ -74,19 +75,19 @@ pub(super) fn insert_skipped_outcomes(mut reply: ApplyReply, sources: &[ObjectFr
 /// Returns the "skipped" outcome if the object belongs to another tool.
 pub(super) fn build_skipped_outcome(source: &ObjectFromFile) -> Option<ObjectOutcome> {
     match &source.owner {
-        ObjectOwner::Other(warning) => Some(build_object_outcome(source, "skipped", warning)),
+        ObjectOwner::Other(warning) => Some(build_object_outcome(source, ApplyResult::Skipped, warning)),
         ObjectOwner::Isthmus | ObjectOwner::Unknown(_) => None,
     }
 }
 
-fn build_object_outcome(source: &ObjectFromFile, change: &str, text: &str) -> ObjectOutcome {
+fn build_object_outcome(source: &ObjectFromFile, change: ApplyResult, text: &str) -> ObjectOutcome {
     ObjectOutcome {
         name: Some(source.name.clone()),
-        change: change.to_owned(),
+        change: change.into(),
         findings: vec![ObjectFinding {
             path: "kind".to_owned(),
             text: text.to_owned(),
-            refused: change == "refused",
+            refused: change == ApplyResult::Refused,
         }],
         ..ObjectOutcome::default()
     }
@@ -116,7 +117,7 @@ mod tests {
         let request = build_delete_request(&sources, false).unwrap();
         assert_eq!(request.removed, [sources[1].name.clone()]);
         let reply = ApplyReply {
-            outcomes: vec![build_object_outcome(&sources[1], "removed", "")],
+            outcomes: vec![build_object_outcome(&sources[1], ApplyResult::Removed, "")],
             ..ApplyReply::default()
         };
         let outcomes = insert_skipped_outcomes(reply, &sources).outcomes;

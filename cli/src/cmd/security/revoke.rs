@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mesh::{
+    codes::GapState,
     identity::{RevocationId, RevocationKind},
     model::Timestamp,
     runtime::clock,
@@ -68,7 +69,7 @@ pub(crate) async fn run(context: &CommandContext, command: RevokeCommand) -> Cli
     })?;
     let gaps = wait_for_confirmation(&client, context.global.timeout).await;
     let gaps = gaps.map_err(|error| error.context("the revocation is stored, but could not be confirmed"))?;
-    let is_confirmed = gaps.iter().all(|gap| gap.cause == "lost");
+    let is_confirmed = gaps.iter().all(|gap| gap.cause == GapState::Lost);
     context.print_output(&RevokeOutcome { reply, gaps }, |outcome| {
         let text = render_reply(&outcome.reply, "is revoked") + &render_gaps(&outcome.gaps);
         if is_confirmed {
@@ -95,7 +96,7 @@ async fn wait_for_confirmation(client: &RegistryAdminClient, timeout: Duration) 
     let began = clock::now();
     loop {
         let gaps = rpc!(client.list_revocations(ReadOptions::default())).await?.gaps;
-        if began.elapsed() >= timeout || gaps.iter().all(|gap| gap.cause != "pending") {
+        if began.elapsed() >= timeout || gaps.iter().all(|gap| gap.cause != GapState::Pending) {
             return Ok(gaps);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

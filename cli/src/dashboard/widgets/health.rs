@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use mesh::health::state;
 use proto::admin::v1::{Event, HealthProblem, Peer, ServiceHealth, ServiceHealthList};
 
 use crate::{
@@ -71,10 +72,10 @@ impl HealthState {
     /// The CSS class, which is also the registry's word for the state.
     pub(crate) fn class(self) -> &'static str {
         match self {
-            Self::NoData => "no-data",
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Failing => "failing",
+            Self::NoData => state::NO_DATA,
+            Self::Healthy => state::HEALTHY,
+            Self::Degraded => state::DEGRADED,
+            Self::Failing => state::FAILING,
         }
     }
 

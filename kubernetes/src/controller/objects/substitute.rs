@@ -4,9 +4,12 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesh::rules::{
-    FieldFinding,
-    access::unreadable::{annotate_last_good, fail_closed_object},
+use mesh::{
+    codes::ApplyResult,
+    rules::{
+        FieldFinding,
+        access::unreadable::{annotate_last_good, fail_closed_object},
+    },
 };
 use proto::admin::v1 as pb;
 use serde_json::Value;
@@ -55,7 +58,11 @@ impl RegistrySyncState {
         let Some((name, substitute)) = self.substitutes.sent.take() else {
             return false;
         };
-        let Some(rejected) = reply.outcomes.iter().find(|outcome| outcome.change == "refused") else {
+        let Some(rejected) = reply
+            .outcomes
+            .iter()
+            .find(|outcome| outcome.change == ApplyResult::Refused)
+        else {
             self.objects.insert(name, substitute);
             return true;
         };

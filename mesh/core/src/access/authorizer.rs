@@ -7,6 +7,7 @@ use std::{fmt, net::SocketAddr};
 
 use super::{AccessDecision, AccessPolicies, DecisionReason, EffectiveMtlsModes, PolicyWorkload, UndecidedAttributes};
 use crate::{
+    codes::CallVerdict,
     model::Endpoint,
     rules::access::{AccessRequest, HttpAttributes, JwtClaims, NormalizedPath, UnspecifiedMode},
     spiffe::{SpiffeId, TrustDomain},
@@ -29,10 +30,10 @@ impl AccessPrediction {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Sure(AccessDecision::Refused(_)) => "refused",
-            Self::Sure(_) => "allowed",
-            Self::Asked(_) => "asked",
-            Self::Open(_) => "depends",
+            Self::Sure(AccessDecision::Refused(_)) => CallVerdict::Refused.code(),
+            Self::Sure(_) => CallVerdict::Allowed.code(),
+            Self::Asked(_) => CallVerdict::Asked.code(),
+            Self::Open(_) => CallVerdict::Depends.code(),
         }
     }
 }

@@ -32,19 +32,19 @@ pub use self::{
     members::{add_member_problems, is_member},
 };
 use super::scope_contains;
-use crate::model::Endpoint;
+use crate::{codes::PredictionCause, model::Endpoint};
 
 /// The values of `PredictedProblem::cause` that a peer may send.
 pub const PROBLEM_CAUSES: [&str; 9] = [
-    "no-endpoint",
-    "not-exported",
-    "unreachable",
-    "residency",
-    "denied",
-    "overloaded",
-    "failing",
-    "partial",
-    "unproven",
+    PredictionCause::NoEndpoint.code(),
+    PredictionCause::NotExported.code(),
+    PredictionCause::Unreachable.code(),
+    PredictionCause::Residency.code(),
+    PredictionCause::Denied.code(),
+    PredictionCause::Overloaded.code(),
+    PredictionCause::Failing.code(),
+    PredictionCause::Partial.code(),
+    PredictionCause::Unproven.code(),
 ];
 
 /// Starts the text of a problem that exists without the scenario.
@@ -100,8 +100,9 @@ pub fn describe_scope(scope: &EndpointScope) -> String {
 /// An egress gateway needs no policy for that.
 #[must_use]
 pub fn is_pinned(service: &ServicePrediction) -> bool {
-    let is_policy = |it: &PredictedProblem| it.cause == "residency" && !it.text.starts_with(EXISTING_PREFIX);
-    let is_stuck = |it: &PredictedProblem| it.blocks && it.cause != "overloaded";
+    let is_policy =
+        |it: &PredictedProblem| it.cause == PredictionCause::Residency && !it.text.starts_with(EXISTING_PREFIX);
+    let is_stuck = |it: &PredictedProblem| it.blocks && it.cause != PredictionCause::Overloaded;
     service.problems.iter().any(is_policy) && !service.problems.iter().any(is_stuck)
 }
 
@@ -109,9 +110,10 @@ pub fn is_pinned(service: &ServicePrediction) -> bool {
 /// since neither can make it worse.
 #[must_use]
 pub fn is_already_unserved(service: &ServicePrediction) -> bool {
-    service.problems.iter().any(|problem| match problem.cause.as_str() {
-        "no-endpoint" | "not-exported" | "unreachable" => !problem.blocks,
-        "residency" => problem.text.starts_with(EXISTING_PREFIX),
+    let mut problems = service.problems.iter();
+    problems.any(|problem| match PredictionCause::from_code(&problem.cause) {
+        PredictionCause::NoEndpoint | PredictionCause::NotExported | PredictionCause::Unreachable => !problem.blocks,
+        PredictionCause::Residency => problem.text.starts_with(EXISTING_PREFIX),
         _ => false,
     })
 }
@@ -119,7 +121,7 @@ pub fn is_already_unserved(service: &ServicePrediction) -> bool {
 /// Whether a rule or a policy keeps some requests from failing over, although other endpoints exist.
 #[must_use]
 pub fn is_caused_by_rule(problem: &PredictedProblem) -> bool {
-    !problem.rule.is_empty() || problem.cause == "denied" && problem.blocks
+    !problem.rule.is_empty() || problem.cause == PredictionCause::Denied && problem.blocks
 }
 
 /// The names of the services for which [`is_pinned`] holds.
@@ -129,9 +131,9 @@ pub fn list_pinned(prediction: Option<&Prediction>) -> Vec<&str> {
     services.filter(|it| is_pinned(it)).map(|it| &*it.service).collect()
 }
 
-fn build_problem(cause: &str, region: &str, text: String, blocks: bool) -> PredictedProblem {
+fn build_problem(cause: PredictionCause, region: &str, text: String, blocks: bool) -> PredictedProblem {
     PredictedProblem {
-        cause: cause.to_owned(),
+        cause: cause.into(),
         region: region.to_owned(),
         text,
         blocks,

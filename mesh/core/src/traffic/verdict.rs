@@ -21,10 +21,17 @@ use super::{
         TargetResult, find_breach_in,
     },
 };
+use crate::codes::VerdictCause;
 
 pub const SUCCEEDED: &str = "SUCCEEDED";
 pub const FAILED: &str = "FAILED";
 pub const INCONCLUSIVE: &str = "INCONCLUSIVE";
+#[doc(hidden)]
+pub const RUNNING: &str = "RUNNING";
+#[doc(hidden)]
+pub const INTERRUPTED: &str = "INTERRUPTED";
+#[doc(hidden)]
+pub const SKIPPED: &str = "SKIPPED";
 
 /// The success rate that a service needs unless one of its guards allows less.
 const SUCCESS_PERCENT_DEFAULT: f64 = 99.0;
@@ -82,9 +89,9 @@ pub enum EffectEvidence {
 /// An outcome and its reason.
 pub type DrillJudgment = (&'static str, pb::DrillVerdict);
 
-fn build_judgment(outcome: &'static str, cause: &str, text: String) -> DrillJudgment {
+fn build_judgment(outcome: &'static str, cause: VerdictCause, text: String) -> DrillJudgment {
     let verdict = pb::DrillVerdict {
-        cause: cause.to_owned(),
+        cause: cause.into(),
         text,
         ..pb::DrillVerdict::default()
     };
@@ -114,7 +121,7 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
     let unserved = find_unserved(evidence.guards, evidence.baseline, evidence.stats, evidence.latest);
     let failures = |service: &str| evidence.stats.all.get(service).map(|counts| counts.slo_misses(None));
     if let Some(worst) = unserved.values().max_by_key(|breach| failures(&breach.service)) {
-        let mut verdict = worst.to_verdict("not-served");
+        let mut verdict = worst.to_verdict(VerdictCause::NotServed.code());
         verdict.text += &describe_others(unserved.len());
         return (FAILED, verdict);
     }
@@ -133,13 +140,15 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
         EffectEvidence::Fault { service, injected } => judge_fault(service, *injected, evidence),
     };
     match &evidence.unmeasured {
-        Some(unmeasured) if judgment.0 != FAILED => {
-            build_judgment(INCONCLUSIVE, "no-measurements", format!("not measured: {unmeasured}"))
-        }
+        Some(unmeasured) if judgment.0 != FAILED => build_judgment(
+            INCONCLUSIVE,
+            VerdictCause::NoMeasurements,
+            format!("not measured: {unmeasured}"),
+        ),
         None if judgment.0 == SUCCEEDED => find_doubt(evidence).map_or(judgment, |doubt| {
             build_judgment(
                 INCONCLUSIVE,
-                "no-traffic",
+                VerdictCause::NoTraffic,
                 format!("{doubt}, which neither passes nor fails the drill"),
             )
         }),
@@ -270,7 +279,7 @@ fn describe_requests<'a>(services: impl Iterator<Item = &'a RequestStats>) -> St
 
 fn build_too_few(requests: u64, what: &str) -> DrillJudgment {
     let text = format!("too few {what}: {requests}, and a verdict needs {REQUESTS_MIN}; repeat the drill under load");
-    build_judgment(INCONCLUSIVE, "no-traffic", text)
+    build_judgment(INCONCLUSIVE, VerdictCause::NoTraffic, text)
 }
 
 fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJudgment {
@@ -280,7 +289,7 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
             "{service} {evidence}{}; if it must stay, a FailoverPolicy can declare it local",
             describe_others(unmoved.len())
         );
-        let (outcome, mut verdict) = build_judgment(FAILED, "not-moved", text);
+        let (outcome, mut verdict) = build_judgment(FAILED, VerdictCause::NotMoved, text);
         verdict.service.clone_from(service);
         return (outcome, verdict);
     }
@@ -289,7 +298,7 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
         *affected.entry(service).or_default() += movement.affected;
     }
     if !stats.is_empty() && affected.values().all(|requests| *requests < 1.0) {
-        return build_judgment(INCONCLUSIVE, "no-traffic", NOTHING_TO_MOVE.to_owned());
+        return build_judgment(INCONCLUSIVE, VerdictCause::NoTraffic, NOTHING_TO_MOVE.to_owned());
     }
     // A service that was already failing violates no guard, but its failures prove nothing either.
     let served = affected.iter().map(|(service, requests)| {
@@ -309,11 +318,11 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
                 moved.floor(),
                 describe_requests(stats.values())
             );
-            build_judgment(SUCCEEDED, "", text)
+            build_judgment(SUCCEEDED, VerdictCause::None, text)
         }
         _ => {
             let text = format!("too few requests to tell whether {asked} % moved; repeat the drill for longer");
-            build_judgment(INCONCLUSIVE, "no-traffic", text)
+            build_judgment(INCONCLUSIVE, VerdictCause::NoTraffic, text)
         }
     }
 }
@@ -324,21 +333,21 @@ fn judge_gateway_outage(crossed: u64, stats: &StatsByService) -> DrillJudgment {
     }
     let requests = describe_requests(stats.values());
     let text = format!("{crossed} requests came from other regions without the gateway, and {requests}");
-    build_judgment(SUCCEEDED, "", text)
+    build_judgment(SUCCEEDED, VerdictCause::None, text)
 }
 
 fn judge_edge_outage(gateway: &str, is_in_use: Option<bool>, taken: u64, stats: &StatsByService) -> DrillJudgment {
     match is_in_use {
         None => build_judgment(
             INCONCLUSIVE,
-            "no-measurements",
+            VerdictCause::NoMeasurements,
             format!("not measured: {gateway} sent no reports"),
         ),
         Some(true) => {
             let advice = "the load balancer of an ingress must check /healthz, and proxies must be up to date";
             build_judgment(
                 FAILED,
-                "not-moved",
+                VerdictCause::NotMoved,
                 format!("{gateway} still got traffic at the end; {advice}"),
             )
         }
@@ -347,7 +356,7 @@ fn judge_edge_outage(gateway: &str, is_in_use: Option<bool>, taken: u64, stats: 
             let requests = describe_requests(stats.values());
             build_judgment(
                 SUCCEEDED,
-                "",
+                VerdictCause::None,
                 format!("{taken} new calls passed other replicas without {gateway}, and {requests}"),
             )
         }
@@ -357,18 +366,18 @@ fn judge_edge_outage(gateway: &str, is_in_use: Option<bool>, taken: u64, stats: 
 fn judge_link_cut(peer: &str, was_cut: bool, leaked: u64, stats: &StatsByService) -> DrillJudgment {
     if leaked > 0 {
         let text = format!("{leaked} requests still crossed the link to {peer}");
-        return build_judgment(FAILED, "not-moved", text);
+        return build_judgment(FAILED, VerdictCause::NotMoved, text);
     }
     if !was_cut {
         let text = format!("the link to {peer} was already down, or did not stay down during the drill");
-        return build_judgment(INCONCLUSIVE, "no-effect", text);
+        return build_judgment(INCONCLUSIVE, VerdictCause::NoEffect, text);
     }
     let served = stats.values().map(RequestStats::served).sum();
     if served < REQUESTS_MIN {
         return build_too_few(served, "requests were served");
     }
     let text = format!("the link to {peer} was down, and {}", describe_requests(stats.values()));
-    build_judgment(SUCCEEDED, "", text)
+    build_judgment(SUCCEEDED, VerdictCause::None, text)
 }
 
 /// Requires that [`find_unserved`] found nothing.
@@ -377,7 +386,7 @@ fn judge_fault(target: &str, injected: u64, evidence: &DrillEvidence<'_>) -> Dri
     if injected == 0 {
         let text =
             format!("no fault was injected: {target} got no requests in this region, or its proxies are too old");
-        return build_judgment(INCONCLUSIVE, "no-effect", text);
+        return build_judgment(INCONCLUSIVE, VerdictCause::NoEffect, text);
     }
     let requests = stats.get(target).map_or(0, |counts| counts.slo_total(None));
     if requests < REQUESTS_MIN {
@@ -393,7 +402,7 @@ fn judge_fault(target: &str, injected: u64, evidence: &DrillEvidence<'_>) -> Dri
         let text = format!(
             "too few requests to tell whether {target} was served at the end; repeat the drill for longer or under more load"
         );
-        return build_judgment(INCONCLUSIVE, "no-traffic", text);
+        return build_judgment(INCONCLUSIVE, VerdictCause::NoTraffic, text);
     }
     let mut text = format!(
         "{injected} faults were injected into {target}; for its clients {}, and at the end they were served",
@@ -403,7 +412,7 @@ fn judge_fault(target: &str, injected: u64, evidence: &DrillEvidence<'_>) -> Dri
         let others = stats.iter().filter(|(service, _)| *service != target).map(|(_, it)| it);
         text += &format!("; for other services {}", describe_requests(others));
     }
-    build_judgment(SUCCEEDED, "", text)
+    build_judgment(SUCCEEDED, VerdictCause::None, text)
 }
 
 #[cfg(test)]

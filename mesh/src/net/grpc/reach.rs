@@ -11,6 +11,7 @@ use tokio::{
 
 use super::{ClientCredentials, client::parse_server_name};
 use crate::{
+    codes::ProbeFault,
     identity::{CertVerifyError, ExpectedPeer},
     net::dial::{self, DialError},
     runtime::clock,
@@ -49,20 +50,26 @@ impl ReachError {
     /// Returns a stable, machine-readable reason code.
     #[must_use]
     pub fn reason_code(&self) -> &'static str {
+        self.fault().code()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fault(&self) -> ProbeFault {
         match self {
-            Self::Address(_) => "address",
-            Self::Name(_) => "name",
-            Self::Refused(_) => "refused",
-            Self::Silent(_) => "silent",
-            Self::NotTls(_) => "not-tls",
-            Self::Rejected(_) => "rejected",
+            Self::Address(_) => ProbeFault::Address,
+            Self::Name(_) => ProbeFault::Name,
+            Self::Refused(_) => ProbeFault::Refused,
+            Self::Silent(_) => ProbeFault::Silent,
+            Self::NotTls(_) => ProbeFault::NotTls,
+            Self::Rejected(_) => ProbeFault::Rejected,
             Self::Certificate(verify_error) => match verify_error {
-                CertVerifyError::UnknownTrustDomain(_) | CertVerifyError::Revoked(_) => "unknown-domain",
-                CertVerifyError::WrongCa(_) => "wrong-ca",
-                CertVerifyError::Expired(_) => "expired",
-                CertVerifyError::NotYetValid(_) => "not-yet-valid",
-                CertVerifyError::Unexpected { .. } => "wrong-identity",
-                _ => "bad-certificate",
+                CertVerifyError::UnknownTrustDomain(_) | CertVerifyError::Revoked(_) => ProbeFault::UnknownDomain,
+                CertVerifyError::WrongCa(_) => ProbeFault::WrongCa,
+                CertVerifyError::Expired(_) => ProbeFault::Expired,
+                CertVerifyError::NotYetValid(_) => ProbeFault::NotYetValid,
+                CertVerifyError::Unexpected { .. } => ProbeFault::WrongIdentity,
+                _ => ProbeFault::BadCertificate,
             },
         }
     }

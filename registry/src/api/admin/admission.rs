@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use http::HeaderMap;
 use mesh::{
+    codes::CallVerdict,
     identity::{SpiffeId, TrustDomain},
     input::shell_quote,
     model::{Endpoint, RegionId, View},
@@ -73,8 +74,14 @@ impl SimulatedCall<'_> {
         let (direct, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|endpoint| endpoint.is_direct());
         for endpoint in direct {
             let (verdict, text) = match caller {
-                SimulatedCaller::Unspecified => ("unknown", "none is enforced, because the endpoint has no proxy"),
-                _ => ("allowed", "the endpoint has no proxy, so no policy is enforced"),
+                SimulatedCaller::Unspecified => (
+                    CallVerdict::Unknown.code(),
+                    "none is enforced, because the endpoint has no proxy",
+                ),
+                _ => (
+                    CallVerdict::Allowed.code(),
+                    "the endpoint has no proxy, so no policy is enforced",
+                ),
             };
             add(verdict, text.to_owned(), endpoint);
         }
@@ -84,7 +91,7 @@ impl SimulatedCall<'_> {
                 let (verdict, text) = match caller {
                     SimulatedCaller::Unspecified => ("", list_applicable_policies(view, &workload)),
                     SimulatedCaller::Known(id) if !is_visible_to(view, id, &workload, target) => (
-                        "refused",
+                        CallVerdict::Refused.code(),
                         format!("{} is not exported to the caller's region", target.service),
                     ),
                     SimulatedCaller::Known(_) | SimulatedCaller::Plaintext => {
@@ -99,7 +106,7 @@ impl SimulatedCall<'_> {
         for endpoint in others {
             let region = &endpoint.locality.region;
             add(
-                "unknown",
+                CallVerdict::Unknown.code(),
                 format_other_region_hint(region, self.from, self.request, caller),
                 endpoint,
             );

@@ -15,6 +15,7 @@ mod sets;
 use std::{cell::LazyCell, collections::BTreeSet, sync::Arc};
 
 use mesh::{
+    codes::ApplyResult,
     edge::GatewayReviewer,
     limits,
     model::{ConfigObject, ObjectId, RegionId, ServiceName, Timestamp},
@@ -88,7 +89,7 @@ impl AdminHandler {
             self.plan_expiry(state, &mut step, rules::expiry::find_expiry(&body));
             let name = step.outcome.name.clone().unwrap_or_default();
             // Reject duplicates in the request. Skipped objects are not stored, so they do not count.
-            if step.outcome.change != "skipped" && !seen.insert((name.kind, name.namespace, name.name)) {
+            if step.outcome.change != ApplyResult::Skipped && !seen.insert((name.kind, name.namespace, name.name)) {
                 let text = "appears twice in the request; one would overwrite the other";
                 step.reject("metadata.name", text);
             }
@@ -131,7 +132,7 @@ impl AdminHandler {
         step.outcome.findings = findings.into_iter().map(finding_to_proto).collect();
         let Some((metadata, rule)) = read else {
             step.outcome.name = Some(extract_object_name(body));
-            "refused".clone_into(&mut step.outcome.change);
+            step.outcome.change = ApplyResult::Refused.into();
             return step;
         };
         if rule == Spec::Elsewhere {
@@ -140,7 +141,7 @@ impl AdminHandler {
                 namespace: metadata.namespace.to_string(),
                 name: metadata.name,
             });
-            "skipped".clone_into(&mut step.outcome.change);
+            step.outcome.change = ApplyResult::Skipped.into();
             return step;
         }
         if let Spec::Record(record) = rule {
@@ -189,7 +190,7 @@ impl AdminHandler {
             return step.into_rejected(path, &error);
         }
         step.set_change(held.as_ref().map(|held| held.body.as_ref()), Some(&body));
-        if step.outcome.change != "unchanged" {
+        if step.outcome.change != ApplyResult::Unchanged {
             let about = rule.required_exports().unwrap_or_default();
             step.command = Some(self.object_command(id.clone(), Some(Arc::clone(&body)), about));
         }
@@ -231,7 +232,7 @@ impl AdminHandler {
                 step
             }
         };
-        if step.outcome.change == "absent" {
+        if step.outcome.change == ApplyResult::Absent {
             let known = list::list_current_objects(state, |id| id.kind() == target.kind).take(suggestions);
             let known = known.filter(|row| row.region == self.context.config.region.as_str());
             let known = known.filter_map(|row| row.name).filter(|name| name.kind == target.kind);
@@ -306,19 +307,19 @@ impl ApplyStep {
     }
 
     fn is_new_object(&self) -> bool {
-        self.object.is_some() && self.outcome.change == "created"
+        self.object.is_some() && self.outcome.change == ApplyResult::Created
     }
 
     /// Sets the outcome from the object's text before and after the change.
     fn set_change(&mut self, before: Option<&str>, after: Option<&str>) {
         let change = match (before, after) {
-            (None, Some(_)) => "created",
-            (Some(_), None) => "removed",
-            (None, None) => "absent",
-            (Some(before), Some(after)) if before == after => "unchanged",
-            (Some(_), Some(_)) => "changed",
+            (None, Some(_)) => ApplyResult::Created,
+            (Some(_), None) => ApplyResult::Removed,
+            (None, None) => ApplyResult::Absent,
+            (Some(before), Some(after)) if before == after => ApplyResult::Unchanged,
+            (Some(_), Some(_)) => ApplyResult::Changed,
         };
-        change.clone_into(&mut self.outcome.change);
+        self.outcome.change = change.into();
         before.unwrap_or_default().clone_into(&mut self.outcome.before);
         after.unwrap_or_default().clone_into(&mut self.outcome.after);
     }
@@ -334,7 +335,7 @@ impl ApplyStep {
     fn reject(&mut self, path: &str, text: &str) {
         self.warn(path, text);
         self.outcome.findings.last_mut().expect("pushed above").refused = true;
-        "refused".clone_into(&mut self.outcome.change);
+        self.outcome.change = ApplyResult::Refused.into();
         self.command = None;
         self.object = None;
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesh::codes::GapState;
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
@@ -50,7 +51,7 @@ impl AdminHandler {
         }
 
         let gaps = self.list_revocations(pb::ReadOptions::default()).await?.gaps;
-        if let Some(lost) = gaps.iter().find(|gap| gap.cause == "lost") {
+        if let Some(lost) = gaps.iter().find(|gap| gap.cause == GapState::Lost) {
             let text = format!("{} {}; first run: {}", lost.who, lost.what, lost.next);
             return Err(CommandRejection::Conflict(text).into());
         }

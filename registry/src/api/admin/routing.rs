@@ -10,6 +10,7 @@ use std::{
 };
 
 use mesh::{
+    codes::CallVerdict,
     dns,
     model::{ClusterId, Endpoint, Locality, Namespace, RegionId, View, WorkloadId},
     route::{self, NoObservations, RouteQuery, RouteSource, SampleRequest, TargetError, TierKey, matcher},
@@ -267,7 +268,7 @@ fn authorize_fallbacks(
         let endpoints = entry.endpoints.values().filter(|it| !judged.contains(it.id.as_str()));
         for mut admission in call.authorize_per_endpoint(endpoints.map(Arc::as_ref)) {
             // An empty text means that there are no policies.
-            if !admission.text.is_empty() && admission.verdict != "unknown" {
+            if !admission.text.is_empty() && admission.verdict != CallVerdict::Unknown {
                 admission.text += &format!(" (fallback {})", fallback.service);
             }
             admissions.push(admission);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join3;
 use mesh::{
+    codes::PredictionCause,
     model::{EndpointState, ServiceName},
     route::what_if::is_caused_by_rule,
 };
@@ -152,7 +153,8 @@ pub(super) fn find_link_problem(state: &CatalogState, peer: &str, services: &[pb
 pub(super) fn find_lost_services(clients: &str, server: &str, services: &[pb::ServicePrediction]) -> Option<String> {
     // The region of these two causes is that of the clients.
     let is_lost = |it: &pb::PredictedProblem| {
-        it.blocks && it.region == clients && matches!(it.cause.as_str(), "no-endpoint" | "residency")
+        let cause = PredictionCause::from_code(&it.cause);
+        it.blocks && it.region == clients && matches!(cause, PredictionCause::NoEndpoint | PredictionCause::Residency)
     };
     let lost = services.iter().filter(|it| it.problems.iter().any(is_lost));
     let lost = shorten_list(lost.map(|it| it.service.clone()).collect()).join(", ");

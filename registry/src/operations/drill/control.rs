@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mesh::{
+    codes::VerdictCause,
     model::{OverrideId, Revision, Timestamp},
     rules::drill::describe_drill,
 };
@@ -174,7 +175,7 @@ pub(super) fn build_interruption(
     text: &str,
 ) -> Option<(CatalogCommand, StoredDrill)> {
     let mut ended = StoredDrill::load(state, id).filter(|drill| drill.phase.is_active())?;
-    ended.mark_ended(now, Some(DrillEnding::new(INTERRUPTED, "ended", text)));
+    ended.mark_ended(now, Some(DrillEnding::new(INTERRUPTED, VerdictCause::Ended, text)));
     Some((ended.commands(state).end(), ended))
 }
 
@@ -209,7 +210,7 @@ pub(crate) async fn record_command_result(
         let drill =
             StoredDrill::load(state, id).filter(|it| matches!(it.phase, DrillPhase::InEffect | DrillPhase::Settling));
         let mut drill = drill.ok_or_else(|| inactive_error(id))?;
-        let ending = DrillEnding::new(FAILED, "command", &text);
+        let ending = DrillEnding::new(FAILED, VerdictCause::Command, &text);
         if result.has_failed && drill.phase == DrillPhase::InEffect {
             drill.mark_ended(context.now(), Some(ending));
             return Ok((drill.commands(state).end(), drill));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh::{model::Timestamp, rules::drill::drill_length};
+use mesh::{codes::VerdictCause, model::Timestamp, rules::drill::drill_length};
 use proto::admin::v1 as pb;
 
 use super::{
@@ -71,7 +71,7 @@ pub(super) fn next_action(inputs: &DrillInputs<'_>) -> Option<DrillAction> {
     match inputs.drill.phase {
         DrillPhase::Preparing if inputs.now >= inputs.lease_expiry => {
             let text = "no leader started the drill in time; check the registry with `isthmus status`";
-            let ending = DrillEnding::new(SKIPPED, "registry-unavailable", text);
+            let ending = DrillEnding::new(SKIPPED, VerdictCause::RegistryUnavailable, text);
             Some(DrillAction::End(inputs.lease_expiry, Some(ending)))
         }
         DrillPhase::Preparing => inputs.observed.map(|_| DrillAction::Start),
@@ -94,7 +94,7 @@ fn find_end(inputs: &DrillInputs<'_>) -> Option<DrillAction> {
         return Some(DrillAction::End(at, Some(DrillEnding { outcome, verdict })));
     }
     if now < expiry {
-        return end(INTERRUPTED, "ended", "its DrillEffect was deleted").filter(|_| !inputs.has_effect);
+        return end(INTERRUPTED, VerdictCause::Ended, "its DrillEffect was deleted").filter(|_| !inputs.has_effect);
     }
     // A working leader acts on an expiry at once.
     let was_available = now.since(expiry) <= SETTLE_TIME;
@@ -103,12 +103,12 @@ fn find_end(inputs: &DrillInputs<'_>) -> Option<DrillAction> {
     } else if was_available && drill.is_attached() && inputs.leading_since < expiry {
         end(
             INTERRUPTED,
-            "lease-expired",
+            VerdictCause::LeaseExpired,
             "the attached client stopped renewing the drill",
         )
     } else {
         let text = "the registry was unavailable, so the drill ended by itself and its last part was not measured";
-        end(INCONCLUSIVE, "registry-unavailable", text)
+        end(INCONCLUSIVE, VerdictCause::RegistryUnavailable, text)
     }
 }
 

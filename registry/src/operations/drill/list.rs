@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub(crate) use mesh::codes::EVACUATION_KIND;
 use mesh::{
     model::{ConfigObject, Timestamp, TrafficOverride},
     rules::{
@@ -13,9 +14,6 @@ use proto::admin::v1 as pb;
 
 use super::report::{LEASE, StoredDrill};
 use crate::store::catalog::{CatalogState, DrillPhase, FailoverDrill, parse_drill_effect};
-
-/// The `kind` of an evacuation that holds until it is undone.
-pub(crate) const EVACUATION_KIND: &str = "evacuation";
 
 /// All drills and evacuations that are in effect, including those of peers, in order of ID.
 pub(crate) fn list_active_drills(state: &CatalogState, now: Timestamp) -> Vec<pb::Drill> {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+pub(super) use mesh::traffic::verdict::{FAILED, INCONCLUSIVE, INTERRUPTED, RUNNING, SKIPPED, SUCCEEDED};
 use mesh::{
+    codes::{PredictionCause, VerdictCause},
     model::{ObjectId, OverrideId, RegionId, Revision, Timestamp},
     route::what_if::is_pinned,
     rules::drill::{describe_drill, drill_length},
@@ -12,13 +14,6 @@ use prost::Message as _;
 use proto::admin::v1 as pb;
 
 use crate::store::catalog::{CatalogCommand, CatalogState, DrillPhase, DrillRunState};
-
-pub(super) const RUNNING: &str = "RUNNING";
-pub(super) const SUCCEEDED: &str = "SUCCEEDED";
-pub(super) const FAILED: &str = "FAILED";
-pub(super) const INCONCLUSIVE: &str = "INCONCLUSIVE";
-pub(super) const INTERRUPTED: &str = "INTERRUPTED";
-pub(super) const SKIPPED: &str = "SKIPPED";
 
 /// The lease of an attached drill and of a traffic override. If renewals stop, traffic is back within this time.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
@@ -37,9 +32,9 @@ pub(super) struct DrillEnding {
 }
 
 impl DrillEnding {
-    pub(super) fn new(outcome: &'static str, cause: &str, text: &str) -> Self {
+    pub(super) fn new(outcome: &'static str, cause: VerdictCause, text: &str) -> Self {
         let verdict = pb::DrillVerdict {
-            cause: cause.to_owned(),
+            cause: cause.into(),
             text: text.chars().take(TEXT_CHARS_MAX).collect(),
             ..pb::DrillVerdict::default()
         };
@@ -146,7 +141,7 @@ impl StoredDrill {
                         .run
                         .verdict
                         .as_ref()
-                        .is_some_and(|it| it.cause != "no-measurements")
+                        .is_some_and(|it| it.cause != VerdictCause::NoMeasurements)
             }
             _ => false,
         }
@@ -195,7 +190,7 @@ impl StoredDrill {
         let pinned = pinned.map(|service| pb::ServicePrediction {
             service: service.service,
             problems: vec![pb::PredictedProblem {
-                cause: "residency".to_owned(),
+                cause: PredictionCause::Residency.into(),
                 text: "stays by policy".to_owned(),
                 ..pb::PredictedProblem::default()
             }],

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use mesh::{
-    health::ProblemCause,
+    codes::VerdictCause,
+    health::{ProblemCause, state::FAILING},
     model::{ConfigObject, ObjectId, OverrideId, Timestamp},
     rules::{Spec, drill::DrillScheduleSpec, parse_stored_object},
 };
@@ -82,10 +83,10 @@ async fn start_or_skip(context: &NodeContext, name: &ObjectId, schedule: &DrillS
     let mut spec = schedule.drill.clone();
     let services = health::assess_services(context, None).await.services;
     let checked = match find_incident(&state, &list_active_drills(&state, context.now()), &services) {
-        Some(text) => Err(DrillEnding::new(SKIPPED, "incident", &text)),
+        Some(text) => Err(DrillEnding::new(SKIPPED, VerdictCause::Incident, &text)),
         None => {
             let checked = check_drill(context, &state, &mut spec).await;
-            checked.map_err(|error| DrillEnding::new(SKIPPED, "rejected", &error.to_string()))
+            checked.map_err(|error| DrillEnding::new(SKIPPED, VerdictCause::Rejected, &error.to_string()))
         }
     };
     let (now, by) = (context.now(), format!("DrillSchedule {}", name.name()));
@@ -136,7 +137,7 @@ pub(super) fn find_incident(
                 .iter()
                 .any(|it| !rejections.contains(&it.cause.as_str()));
         let what = match health.state.as_str() {
-            "failing" => "is failing",
+            FAILING => "is failing",
             _ if has_failed_over => "has failed over",
             _ => return None,
         };

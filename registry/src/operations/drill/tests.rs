@@ -5,6 +5,7 @@ mod admission;
 use std::time::Duration;
 
 use mesh::{
+    codes::VerdictCause,
     model::{RegionId, Timestamp},
     rules::drill::parse_drill_spec,
 };
@@ -125,7 +126,7 @@ fn detached_drill_is_renewed_ends_as_planned_and_proves_the_region() {
     assert!(fixture.commit(&drill, |commands| commands.end()));
     assert_eq!(fixture.action_at(13_000), None, "the last reports are outstanding");
     let mut drill = fixture.drill();
-    drill.mark_finished(DrillEnding::new(SUCCEEDED, "", "served"));
+    drill.mark_finished(DrillEnding::new(SUCCEEDED, VerdictCause::None, "served"));
     assert!(fixture.commit(&drill, |commands| commands.drill.to_command()));
     assert!(fixture.world.state.drill_proof(&parse_id("eu")).is_some());
     let mut untested = drill.clone();
@@ -169,7 +170,7 @@ fn verdict_waits_up_to_ten_seconds_for_a_peer() {
 #[test]
 fn breach_removes_the_effect_and_decides_the_verdict() {
     let mut fixture = DrillFixture::start(&json!({"region": "eu", "drain": true}), 0);
-    let ending = DrillEnding::new(FAILED, "breach", "pay.shop hangs");
+    let ending = DrillEnding::new(FAILED, VerdictCause::Breach, "pay.shop hangs");
     fixture.observed.breach = Some(ending.verdict.clone());
     assert_eq!(fixture.end_at(700), (700, FAILED, "breach".to_owned()));
     let mut drill = fixture.drill();
@@ -178,7 +179,7 @@ fn breach_removes_the_effect_and_decides_the_verdict() {
     assert!(fixture.listed_at(700).is_empty() && !fixture.renew_at(800));
     let mut drill = fixture.drill();
     assert_eq!(drill.to_proto().outcome, RUNNING);
-    drill.mark_finished(DrillEnding::new(SUCCEEDED, "", ""));
+    drill.mark_finished(DrillEnding::new(SUCCEEDED, VerdictCause::None, ""));
     assert_eq!(drill.to_proto().outcome, FAILED);
 }
 
@@ -460,7 +461,7 @@ fn skip_counts_until_the_schedule_has_run_again() {
         let ScheduleHistory { last_run, skipped } = ScheduleHistory::load(&world.state, &schedule);
         (last_run.map(|at| at.0), skipped.map(|(_, at)| at.0))
     };
-    let skip = DrillEnding::new(SKIPPED, "incident", "peer us is disconnected");
+    let skip = DrillEnding::new(SKIPPED, VerdictCause::Incident, "peer us is disconnected");
     assert_eq!(store("d1", 2_000, Some(skip)), (None, Some(2_000)));
     assert_eq!(store("d2", 3_000, None), (Some(3_000), None));
 }

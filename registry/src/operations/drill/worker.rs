@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mesh::model::{OverrideId, Timestamp};
+use mesh::{
+    codes::VerdictCause,
+    model::{OverrideId, Timestamp},
+};
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
@@ -107,7 +110,10 @@ impl DrillWorker<'_> {
             // For example, a peer has begun to evacuate the same region since the drill was accepted.
             Err(RegistryApiError::Refused(CommandRejection::Conflict(text))) if is_start => {
                 drill = inputs.drill.clone();
-                drill.mark_ended(inputs.now, Some(DrillEnding::new(SKIPPED, "rejected", &text)));
+                drill.mark_ended(
+                    inputs.now,
+                    Some(DrillEnding::new(SKIPPED, VerdictCause::Rejected, &text)),
+                );
                 self.context.propose(drill.to_command()).await?
             }
             result => result?,
@@ -203,7 +209,7 @@ impl DrillWorker<'_> {
                     },
                     (None, (SUCCEEDED, _)) if !has_baseline => {
                         let text = "the new leader could not read the earlier measurements; run the drill again";
-                        DrillEnding::new(INCONCLUSIVE, "no-measurements", text)
+                        DrillEnding::new(INCONCLUSIVE, VerdictCause::NoMeasurements, text)
                     }
                     (None, (outcome, verdict)) => DrillEnding { outcome, verdict },
                 }),

@@ -5,9 +5,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use mesh::traffic::{
-    guard::{DrillGuard, GuardWindow},
-    verdict::{find_unmoved, find_unserved},
+use mesh::{
+    codes::GuardState,
+    traffic::{
+        guard::{DrillGuard, GuardWindow},
+        verdict::{find_unmoved, find_unserved},
+    },
 };
 use prost::Message;
 use proto::admin::v1 as pb;
@@ -251,19 +254,21 @@ impl DrillMonitor {
                 .cloned();
             let breach = breach.or_else(|| guard.find_breaches(baseline, stats, GuardWindow::Whole).next());
             let (state, text) = match (breach, guard.describe_worst(stats)) {
-                (Some(breach), _) => ("breached", format!("{}: {}", breach.service, breach.measured)),
-                (None, Some(text)) if guard.find_doubt(baseline, stats, |_| true).is_some() => ("no-data", text),
-                (None, Some(text)) => ("ok", text),
-                (None, None) => ("no-data", String::new()),
+                (Some(breach), _) => (GuardState::Breached, format!("{}: {}", breach.service, breach.measured)),
+                (None, Some(text)) if guard.find_doubt(baseline, stats, |_| true).is_some() => {
+                    (GuardState::NoData, text)
+                }
+                (None, Some(text)) => (GuardState::Ok, text),
+                (None, None) => (GuardState::NoData, String::new()),
             };
             pb::DrillGuardStatus {
                 name: guard.name.clone(),
-                state: state.to_owned(),
+                state: state.into(),
                 text,
             }
         };
         let mut states: Vec<_> = self.guards().iter().map(describe).collect();
-        states.sort_by_key(|status| (status.state != "breached", status.state != "ok"));
+        states.sort_by_key(|status| (status.state != GuardState::Breached, status.state != GuardState::Ok));
         states.truncate(GUARDS_MAX);
         states
     }

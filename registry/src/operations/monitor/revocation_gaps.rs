@@ -6,6 +6,7 @@ use std::{
 };
 
 use mesh::{
+    codes::GapState,
     model::{RegionId, Revision},
     runtime::clock,
 };
@@ -17,7 +18,6 @@ use crate::{
     store::catalog::CatalogState,
 };
 
-const OUTDATED: &str = "outdated";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// An outdated proxy or peer that is gone for less than this may only be reconnecting.
 const OUTDATED_RETENTION: Duration = Duration::from_secs(600);
@@ -34,25 +34,25 @@ impl GapCause {
     pub(crate) fn at(self, who: String) -> RevocationGap {
         let (cause, what, next) = match self {
             Self::Pending => (
-                "pending",
+                GapState::Pending,
                 "has not confirmed the latest revocation",
                 "isthmus revoke list",
             ),
             Self::Outdated => (
-                OUTDATED,
+                GapState::Outdated,
                 "runs an older release, and accepts revoked certificates",
                 "upgrade it",
             ),
             Self::PeerUnreachable => (
-                "unreachable",
+                GapState::Unreachable,
                 "is disconnected, and has not confirmed the latest revocation",
                 "restore the link; the revocation then follows",
             ),
-            Self::NodeUnreachable => ("unreachable", "did not report on its proxies", "isthmus doctor"),
+            Self::NodeUnreachable => (GapState::Unreachable, "did not report on its proxies", "isthmus doctor"),
         };
         RevocationGap {
             who,
-            cause: cause.to_owned(),
+            cause: cause.into(),
             what: what.to_owned(),
             next: next.to_owned(),
         }
@@ -71,7 +71,7 @@ pub(crate) async fn monitor_outdated_verifiers(context: Arc<NodeContext>) {
         let mut gaps = list_gaps(&context, Revision(request.revision));
         gaps.extend(others.into_iter().flat_map(|list| list.gaps));
 
-        if gaps.into_iter().any(|gap| gap.cause == OUTDATED) {
+        if gaps.into_iter().any(|gap| gap.cause == GapState::Outdated) {
             until = clock::now() + OUTDATED_RETENTION;
         }
         context
@@ -130,7 +130,7 @@ fn list_peer_gaps(
         .filter(|id| state.trust_domain().is_some_and(|own| id.belongs_to(own)) && state.revocation(id).is_none());
     let lost = lost.map(|id| RevocationGap {
         who: who.clone(),
-        cause: "lost".to_owned(),
+        cause: GapState::Lost.into(),
         what: format!(
             "reports that {} was revoked before this region was restored; here it is valid again",
             id.subject()

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::{join_all, join4};
 use mesh::{
     edge::{CompiledGateway, GatewaySelector},
+    health::ProblemCause,
     model::{ClusterId, EndpointId, EndpointState, GatewayId, Locality, ServiceName, View, WorkloadId},
     net::probe::ProbeError,
     route::{
@@ -118,7 +119,8 @@ fn add_failing_regions(faults: &mut ObservedFaults, state: &CatalogState, servic
         let mut problems = service.problems.iter().filter(|it| it.region == region.region);
         let outcomes = region.outcomes.unwrap_or_default();
         let failed = outcomes.errors + outcomes.unavailable + outcomes.abandoned + outcomes.waiting;
-        problems.any(|it| matches!(it.cause.as_str(), "errors" | "hanging"))
+        let causes = [ProblemCause::Errors, ProblemCause::Hanging].map(ProblemCause::as_str);
+        problems.any(|it| causes.contains(&it.cause.as_str()))
             && failed * 100 >= count_total(&outcomes).max(1) * FAILING_PERCENT_MIN
     };
     let Ok(name) = ServiceName::parse(&service.service) else {

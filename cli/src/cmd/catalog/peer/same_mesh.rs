@@ -2,6 +2,7 @@
 //! SameMesh object, so concurrent commands do not overwrite each other.
 
 use mesh::{
+    codes::ApplyResult,
     model::RegionId,
     rules::{Spec, access::SameMeshSpec},
 };
@@ -115,7 +116,7 @@ async fn send_request(client: &RegistryAdminClient, request: ApplyRequest) -> Cl
     let reply = rpc!(client.apply(request)).await?;
     // A registry of an earlier release rejects or skips the kind.
     let mut outcomes = reply.outcomes.iter();
-    if let Some(outcome) = outcomes.find(|outcome| ["refused", "skipped"].contains(&outcome.change.as_str())) {
+    if let Some(outcome) = outcomes.find(|it| it.change == ApplyResult::Refused || it.change == ApplyResult::Skipped) {
         let reason = outcome.findings.first().map_or("", |finding| &finding.text);
         let error = CliError::refused(format!("the registry rejected the setting: {reason}"));
         return Err(error.with_hint("name each region once, and upgrade the registry if it does not know SameMesh"));

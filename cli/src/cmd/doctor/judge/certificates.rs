@@ -1,5 +1,6 @@
 //! Checks the operator's and the region's certificates. Deterministic, no I/O.
 
+use mesh::codes::ProbeFault;
 use proto::admin::v1::Certificate;
 
 use super::{DiagnosisContext, DoctorCheckFindings, clocks, format_duration_ms, format_node_ids, is_port_closed};
@@ -79,8 +80,7 @@ pub(super) fn check_region_certificates(case: &DiagnosisContext<'_>, findings: &
 /// Reports how long traffic continues while no node is reachable. The registry may have run since it was last seen.
 pub(super) fn check_time_left(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     let mut outcomes = case.inputs.probes.iter().map(|probe| &probe.outcome);
-    let is_down =
-        outcomes.all(|it| matches!(it, NodeProbeOutcome::Unreached(error) if is_port_closed(error.reason_code())));
+    let is_down = outcomes.all(|it| matches!(it, NodeProbeOutcome::Unreached(error) if is_port_closed(error.fault())));
     let Some(forecast) = case.inputs.expiry.filter(|_| is_down) else {
         return;
     };
@@ -161,13 +161,13 @@ fn check_presented_certificates(case: &DiagnosisContext<'_>, findings: &mut Doct
     clocks::check_clocks(case, &mut skew);
     let clock_is_named = skew.list.iter().any(|one| one.level == FindingSeverity::Fault);
     for (from, reach) in case.failed_probes().filter(|(_, reach)| reach.kind != "peer") {
-        let name = match reach.fault.as_str() {
-            "expired" => "certificate-expired",
-            "wrong-ca" | "unknown-domain" => "certificate-wrong-ca",
-            "wrong-identity" => "certificate-wrong-identity",
-            "bad-certificate" | "not-tls" => "certificate-wrong",
-            "rejected" => "certificate-rejected",
-            "not-yet-valid" if !clock_is_named => "clock-skew",
+        let name = match ProbeFault::from_code(&reach.fault) {
+            ProbeFault::Expired => "certificate-expired",
+            ProbeFault::WrongCa | ProbeFault::UnknownDomain => "certificate-wrong-ca",
+            ProbeFault::WrongIdentity => "certificate-wrong-identity",
+            ProbeFault::BadCertificate | ProbeFault::NotTls => "certificate-wrong",
+            ProbeFault::Rejected => "certificate-rejected",
+            ProbeFault::NotYetValid if !clock_is_named => "clock-skew",
             _ => continue,
         };
         let target = format!("{} {} at {} ({})", reach.kind, reach.target, reach.address, reach.port);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh::route::what_if::is_caused_by_rule;
+use mesh::{codes::PredictionCause, route::what_if::is_caused_by_rule};
 
 use super::{DiagnosisContext, DoctorCheckFindings, abbreviate_names};
 use crate::cmd::failover::what_if::list_distinct_problems;
@@ -16,13 +16,13 @@ pub(super) fn check_failover(case: &DiagnosisContext<'_>, findings: &mut DoctorC
     for service in case.inputs.outage.iter().flat_map(|it| &it.services) {
         let (name, problems) = (&service.service, list_distinct_problems(service));
         for problem in problems.into_iter().filter(|it| is_caused_by_rule(it)) {
-            let next = match problem.cause.as_str() {
+            let next = match PredictionCause::from_code(&problem.cause) {
                 // That is the purpose of the policy.
-                "residency" => {
+                PredictionCause::Residency => {
                     confined.entry(&problem.text).or_default().insert(name);
                     continue;
                 }
-                "denied" => format!(
+                PredictionCause::Denied => format!(
                     "admit these clients in {}; `isthmus access report` there names the policy",
                     problem.region
                 ),

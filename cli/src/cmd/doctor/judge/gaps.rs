@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesh::codes::GapState;
+
 use super::{DiagnosisContext, DoctorCheckFindings, abbreviate_names};
 
 /// Adds one finding for each unenforced rule, naming the proxies that do not enforce it.
@@ -24,7 +26,7 @@ pub(super) fn check_unenforced_rules(case: &DiagnosisContext<'_>, findings: &mut
 pub(super) fn check_revocations(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     let mut gaps: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     let all = case.reports.iter().flat_map(|report| &report.facts.revocation_gaps);
-    for gap in all.filter(|gap| gap.cause != "pending") {
+    for gap in all.filter(|gap| gap.cause != GapState::Pending) {
         gaps.entry((&gap.what, &gap.next)).or_default().insert(&gap.who);
     }
     for ((what, next), who) in gaps {

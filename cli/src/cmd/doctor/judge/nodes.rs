@@ -1,6 +1,6 @@
 //! Checks node reachability and quorum. Deterministic, no I/O.
 
-use mesh::net::grpc::ReachError;
+use mesh::{codes::ProbeFault, net::grpc::ReachError};
 
 use super::{DiagnosisContext, DoctorCheckFindings, format_node_ids, is_port_closed};
 use crate::cmd::doctor::gather::{NodeProbe, NodeProbeOutcome};
@@ -58,41 +58,41 @@ pub(super) fn check_reachability(case: &DiagnosisContext<'_>, findings: &mut Doc
 fn report_unreachable_node(probe: &NodeProbe, unreached: &ReachError, findings: &mut DoctorCheckFindings) {
     let who = probe.node.map_or("registry".to_owned(), |node| format!("node {node}"));
     let seen = format!("{who} at {} (api), from this machine: {unreached}", probe.address);
-    let (name, next) = match unreached.reason_code() {
-        "name" => (
+    let (name, next) = match unreached.fault() {
+        ProbeFault::Name => (
             "name-unresolved",
             "check this machine's resolver, or give the IP address with --registry ADDRESS:15012",
         ),
-        slug if is_port_closed(slug) => (
+        fault if is_port_closed(fault) => (
             "port-closed",
             "check that it is running and that its port is open from this machine, or select another \
              node with --registry; if it has moved, edit the file `registry` in the credentials directory",
         ),
-        "wrong-ca" | "unknown-domain" => (
+        ProbeFault::WrongCa | ProbeFault::UnknownDomain => (
             "certificate-wrong-ca",
             "the registry is in another region, or the bundle in the credentials directory is old; copy it again",
         ),
-        "expired" => (
+        ProbeFault::Expired => (
             "certificate-expired",
             "see that node's log for \"renewed\": a node renews its own certificate; restart it",
         ),
-        "not-yet-valid" => (
+        ProbeFault::NotYetValid => (
             "clock-skew",
             "compare `date -u` here and there; run a time service on both",
         ),
-        "wrong-identity" => (
+        ProbeFault::WrongIdentity => (
             "certificate-wrong-identity",
             "another process of this region listens there; pass a registry's API address with --registry",
         ),
-        "rejected" => (
+        ProbeFault::Rejected => (
             "certificate-rejected",
             "pass this region's operator credentials with --credentials DIR",
         ),
-        "not-tls" => (
+        ProbeFault::NotTls => (
             "not-tls",
             "another process listens there; the API is on port 15012 unless listen.api overrides it",
         ),
-        "address" => ("address", "write HOST:PORT"),
+        ProbeFault::Address => ("address", "write HOST:PORT"),
         _ => ("certificate-wrong", "see that node's log"),
     };
     findings.add_fault(name, &seen, next);

@@ -1,6 +1,6 @@
 //! Checks peer regions: trust bundles, links and replica consistency. Deterministic, no I/O.
 
-use mesh::phrases::LINK_CUT;
+use mesh::{codes::ProbeFault, phrases::LINK_CUT};
 use proto::admin::v1::Peer;
 
 use super::{DiagnosisContext, DoctorCheckFindings, format_duration_ms, format_node_ids};
@@ -10,8 +10,8 @@ pub(super) fn check_peer_trust(case: &DiagnosisContext<'_>, findings: &mut Docto
     let mut named = Vec::new();
     for (from, reach) in case.failed_probes().filter(|(_, reach)| reach.kind == "peer") {
         let (region, address) = (&reach.target, &reach.address);
-        let (name, text, next) = match reach.fault.as_str() {
-            "rejected" => (
+        let (name, text, next) = match ProbeFault::from_code(&reach.fault) {
+            ProbeFault::Rejected => (
                 "trust-bundle-unknown",
                 format!("region {region} does not know this region's bundle, or not the newest"),
                 format!(
@@ -19,22 +19,22 @@ pub(super) fn check_peer_trust(case: &DiagnosisContext<'_>, findings: &mut Docto
                      {region} here, then isthmus peer token on one side and isthmus peer join on the other"
                 ),
             ),
-            "unknown-domain" | "wrong-ca" | "bad-certificate" => (
+            ProbeFault::UnknownDomain | ProbeFault::WrongCa | ProbeFault::BadCertificate => (
                 "trust-bundle-unknown",
                 format!("this region does not know the bundle of region {region}"),
                 format!("if {region} was created again: isthmus peer remove {region}, then join with a new token"),
             ),
-            "wrong-identity" | "not-tls" => (
+            ProbeFault::WrongIdentity | ProbeFault::NotTls => (
                 "certificate-wrong-identity",
                 format!("at {address} of region {region} no registry responds"),
                 format!("check advertise.federation in the configuration of {region}"),
             ),
-            "expired" => (
+            ProbeFault::Expired => (
                 "certificate-expired",
                 format!("region {region} presents an expired certificate at {address}"),
                 format!("run isthmus doctor in {region}"),
             ),
-            "not-yet-valid" => (
+            ProbeFault::NotYetValid => (
                 "clock-skew",
                 format!("region {region} presents a certificate that is not valid yet at {address}"),
                 format!("run isthmus doctor in {region}: its clock or this one's is wrong"),

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use mesh::codes::ProbeFault;
+
 use super::{DiagnosisContext, DoctorCheckFindings, format_node_ids, is_port_closed};
 
 fn default_port(port: &str) -> u16 {
@@ -23,11 +25,11 @@ pub(super) fn check_ports(case: &DiagnosisContext<'_>, findings: &mut DoctorChec
     case.add_node_findings("standby-unreachable", findings);
     let mut unreachable = BTreeMap::new();
     for (from, reach) in case.failed_probes() {
-        let name = match reach.fault.as_str() {
+        let name = match ProbeFault::from_code(&reach.fault) {
             fault if is_port_closed(fault) => "port-closed",
-            "name" => "name-unresolved",
-            "probe-failed" => "gateway-probe-failed",
-            "address" => "address",
+            ProbeFault::Name => "name-unresolved",
+            ProbeFault::ProbeFailed => "gateway-probe-failed",
+            ProbeFault::Address => "address",
             _ => continue,
         };
         let who = match reach.kind.as_str() {

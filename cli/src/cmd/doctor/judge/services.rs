@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use mesh::{
     health::{ProblemCause, event, state},
     model::Timestamp,
+    traffic::verdict::{FAILED, SUCCEEDED},
 };
 use proto::admin::v1::{DrillRun, HealthProblem, RegionHealth, ServiceHealth};
 
@@ -160,14 +161,14 @@ pub(super) fn check_drills(case: &DiagnosisContext<'_>, findings: &mut DoctorChe
         let region = &proof.region;
         let age = case.now().since(Timestamp(proof.proven_at_ms));
         let days = pluralize(age.as_secs() / DAY_SECONDS, "day");
-        let is_judged = |run: &&DrillRun| ["SUCCEEDED", "FAILED"].contains(&run.outcome.as_str());
+        let is_judged = |run: &&DrillRun| [SUCCEEDED, FAILED].contains(&run.outcome.as_str());
         let mut runs = drills.runs.iter().filter(is_judged);
         // The failure of a part withdraws the proof too.
-        let is_decisive = |run: &DrillRun, is_whole| is_whole || run.outcome == "FAILED" && proof.proven_at_ms == 0;
+        let is_decisive = |run: &DrillRun, is_whole| is_whole || run.outcome == FAILED && proof.proven_at_ms == 0;
         let last = runs
             .find(|run| evacuated_region(run).is_some_and(|(it, is_whole)| it == region && is_decisive(run, is_whole)));
         let command = format!("isthmus drill evacuate --region {region}");
-        if let Some(run) = last.filter(|run| run.outcome == "FAILED") {
+        if let Some(run) = last.filter(|run| run.outcome == FAILED) {
             let seen = format!("the last drill that evacuated {region} failed: {}", run.id);
             let next = format!("fix what `isthmus drill report {}` shows, then run: {command}", run.id);
             findings.add_warning("drill-failed", &seen, &next);

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use mesh::{runtime::clock, traffic::verdict::FAILED};
+use mesh::{codes::VerdictCause, runtime::clock, traffic::verdict::FAILED};
 use proto::admin::v1 as pb;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{
@@ -101,7 +101,7 @@ impl<'a> DrillJudgeCommand<'a> {
                 "! the registry did not record that the command failed; its report says {}",
                 run.outcome
             ));
-            set_verdict(&mut run, FAILED, build_verdict("command", text));
+            set_verdict(&mut run, FAILED, build_verdict(VerdictCause::Command, text));
         }
         Ok(run)
     }

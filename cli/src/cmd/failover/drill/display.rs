@@ -3,7 +3,7 @@
 use std::{io::IsTerminal, time::Duration};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use mesh::{runtime::clock, traffic::count_total};
+use mesh::{codes::GuardState, runtime::clock, traffic::count_total};
 use proto::admin::v1 as pb;
 use tokio::time::Instant;
 
@@ -88,7 +88,7 @@ fn list_figures(run: &pb::DrillRun, now_ms: i64) -> Vec<(&'static str, String)> 
         ("waiting", format_thousands(outcomes.waiting)),
     ]);
     let mut guards: Vec<_> = measured.guards.iter().collect();
-    guards.sort_by_key(|guard| (guard.state != "breached", guard.state == "ok"));
+    guards.sort_by_key(|guard| (guard.state != GuardState::Breached, guard.state == GuardState::Ok));
     let shown = guards.iter().take(GUARDS_MAX);
     figures.extend(shown.map(|guard| ("guard", format!("{}: {}", guard.name, guard.state))));
     if guards.len() > GUARDS_MAX {

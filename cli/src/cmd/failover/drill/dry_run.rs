@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh::rules::drill::describe_drill;
+use mesh::{codes::PredictionCause, rules::drill::describe_drill};
 use proto::admin::v1 as pb;
 use serde::Serialize;
 use tonic::{Code, Response};
@@ -145,7 +145,10 @@ fn list_stuck_services(prediction: &pb::Prediction) -> Vec<StuckService> {
         .filter(|one| !mesh::route::what_if::is_pinned(one));
     let stuck = movable.filter_map(|one| {
         // An unknown capacity is a risk, but no evidence that the service cannot move.
-        let problems = one.problems.iter().filter(|problem| problem.cause != "unproven");
+        let problems = one
+            .problems
+            .iter()
+            .filter(|problem| problem.cause != PredictionCause::Unproven);
         let problem = join_items(problems.map(|problem| &problem.text), "; ");
         (!problem.is_empty()).then(|| StuckService {
             service: one.service.clone(),

@@ -3,7 +3,10 @@
 use std::{convert::Infallible, time::Duration};
 
 use futures_util::future::select_ok;
-use mesh::runtime::{Shutdown, clock};
+use mesh::{
+    codes::VerdictCause,
+    runtime::{Shutdown, clock},
+};
 use parking_lot::Mutex;
 use proto::admin::v1 as pb;
 
@@ -62,7 +65,7 @@ pub(super) async fn follow_drill(
         (None, FollowRole::Owner) => interrupt_drill(source, &mut run).await,
         (Some(Err(_)), FollowRole::Owner) => {
             let text = "the registry stopped responding, so the drill could not be renewed";
-            set_verdict(&mut run, FAILED, build_verdict("lease-expired", text));
+            set_verdict(&mut run, FAILED, build_verdict(VerdictCause::LeaseExpired, text));
         }
         (Some(Err(error)), FollowRole::Watcher) => {
             let error = error.context(format!("cannot get the verdict of drill {}", run.id));
@@ -129,7 +132,7 @@ async fn interrupt_drill(source: &impl DrillSource, run: &mut pb::DrillRun) {
                 format_millis(run.lease_ms)
             ),
         };
-        set_verdict(run, INTERRUPTED, build_verdict("ended", text));
+        set_verdict(run, INTERRUPTED, build_verdict(VerdictCause::Ended, text));
     }
 }
 

@@ -4,6 +4,7 @@
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
 use mesh::{
+    codes::VerdictCause,
     runtime::clock,
     traffic::{
         RequestStats,
@@ -116,13 +117,16 @@ impl<'a> LeasedDrill<'a> {
         if ended.unwrap_or_else(clock::now) > self.renewed.get() + Duration::from_millis(run.lease_ms) {
             return Some((
                 FAILED,
-                build_verdict("lease-expired", "the drill could not be renewed in time"),
+                build_verdict(VerdictCause::LeaseExpired, "the drill could not be renewed in time"),
             ));
         }
         if ended.is_some_and(|ended| ended + END_TOLERANCE < self.begun + length) {
-            return Some((INTERRUPTED, build_verdict("ended", "an operator ended the drill")));
+            return Some((
+                INTERRUPTED,
+                build_verdict(VerdictCause::Ended, "an operator ended the drill"),
+            ));
         }
-        let unmeasured = build_verdict("no-measurements", "the registry does not report requests");
+        let unmeasured = build_verdict(VerdictCause::NoMeasurements, "the registry does not report requests");
         let Some(whole) = whole else {
             let is_blind = self.judge.is_guarded() && self.measured.get().elapsed() > NO_DATA_TIMEOUT;
             return (is_blind || elapsed >= length)
@@ -203,7 +207,7 @@ impl LeasedDrillJudge {
     fn find_breach(&self, traffic: &RegionTraffic) -> Option<DrillJudgment> {
         let stats = self.is_guarded().then(|| collect_stats(&self.spec, traffic))?;
         let breach = guard::find_breach_in(&self.guards, &self.baseline, &stats, GuardWindow::Whole)?;
-        Some((FAILED, breach.to_verdict("breach")))
+        Some((FAILED, breach.to_verdict(VerdictCause::Breach.code())))
     }
 
     /// Each service's requests, and those that the evacuated region served.

@@ -1,6 +1,6 @@
 //! The text of `drill list` and `drill history`.
 
-use mesh::{rules::drill::describe_drill, runtime::clock};
+use mesh::{codes::EVACUATION_KIND, rules::drill::describe_drill, runtime::clock};
 use proto::admin::v1 as pb;
 
 use super::report::measure_held_ms;
@@ -11,7 +11,7 @@ pub(super) fn render_running(list: &pb::DrillList) -> String {
     let mut table = TextTable::new("DRILL | REGION | PERCENT | WHAT | RUN BY | ENDS IN | REASON");
     for drill in &list.drills {
         let mut left = format_millis(u64::try_from(drill.ends_at_ms - now).unwrap_or(0));
-        if drill.kind == "evacuation" {
+        if drill.kind == EVACUATION_KIND {
             "until undone".clone_into(&mut left);
         } else if drill.lease_ms == 0 && own != Some(&drill.origin) {
             // For a drill that another region runs, only the end of the current lease is known.
@@ -38,7 +38,10 @@ pub(super) fn render_running(list: &pb::DrillList) -> String {
 
 /// The peer region that runs a drill. `None` for this region's drills, and for evacuations, which have no report.
 pub(super) fn find_peer_origin<'a>(list: &'a pb::DrillList, id: &str) -> Option<&'a str> {
-    let drill = list.drills.iter().find(|it| it.id == id && it.kind != "evacuation")?;
+    let drill = list
+        .drills
+        .iter()
+        .find(|it| it.id == id && it.kind != EVACUATION_KIND)?;
     let is_peer = !drill.origin.is_empty() && drill.origin != list.position.as_ref()?.region;
     is_peer.then_some(&drill.origin)
 }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use mesh::{
+    codes::GuardState,
     route::what_if::list_pinned,
     rules::drill::describe_drill,
     runtime::clock,
@@ -201,7 +202,7 @@ fn describe_load(load: &pb::PredictedLoad) -> String {
 
 fn build_guard_table(measured: &pb::DrillMeasurements) -> TextTable {
     let mut guards: Vec<_> = measured.guards.iter().collect();
-    guards.sort_by_key(|guard| guard.state != "breached");
+    guards.sort_by_key(|guard| guard.state != GuardState::Breached);
     let mut table = TextTable::new("GUARD | STATE | MEASURED");
     for guard in guards {
         table.add_row(&[&guard.name, &guard.state, &guard.text]);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use mesh::traffic::{count_failed, count_total, promotion::PromotionProgress};
+use mesh::{
+    codes::VerdictCause,
+    traffic::{count_failed, count_total, promotion::PromotionProgress},
+};
 use proto::admin::v1 as pb;
 use serde::Serialize;
 
@@ -128,16 +131,20 @@ pub(super) fn require_success(run: &pb::DrillRun) -> CliResult {
 }
 
 fn suggest_next_command(verdict: &pb::DrillVerdict) -> String {
-    match (verdict.cause.as_str(), verdict.service.as_str()) {
-        ("no-traffic", _) => "run the drill for longer, and under load; `isthmus top` shows the traffic".to_owned(),
-        ("lease-expired" | "registry-unavailable", _) => {
+    match (VerdictCause::from_code(&verdict.cause), verdict.service.as_str()) {
+        (VerdictCause::NoTraffic, _) => {
+            "run the drill for longer, and under load; `isthmus top` shows the traffic".to_owned()
+        }
+        (VerdictCause::LeaseExpired | VerdictCause::RegistryUnavailable, _) => {
             "`isthmus drill list` shows whether it is still running, `isthmus status` whether the registry has a leader"
                 .to_owned()
         }
-        ("ended", _) => "`isthmus drill list` shows the drills that are still running".to_owned(),
-        ("not-moved", "") => "`isthmus top --regions` shows where requests are served".to_owned(),
-        (_, "") | ("no-measurements" | "no-effect" | "incident", _) => "isthmus doctor".to_owned(),
-        ("not-moved", service) => format!("isthmus why {service}"),
+        (VerdictCause::Ended, _) => "`isthmus drill list` shows the drills that are still running".to_owned(),
+        (VerdictCause::NotMoved, "") => "`isthmus top --regions` shows where requests are served".to_owned(),
+        (_, "") | (VerdictCause::NoMeasurements | VerdictCause::NoEffect | VerdictCause::Incident, _) => {
+            "isthmus doctor".to_owned()
+        }
+        (VerdictCause::NotMoved, service) => format!("isthmus why {service}"),
         (_, service) if verdict.limit_ms > 0 => format!("isthmus top {service} --edges --last 10m"),
         (_, service) => format!("isthmus tap {service} --failed --last 10m"),
     }

@@ -1,5 +1,6 @@
 //! A sample report for tests.
 
+use mesh::codes::VerdictCause;
 use proto::admin::v1 as pb;
 
 const STARTED_AT_MS: i64 = 1_800_000_000_000;
@@ -30,7 +31,7 @@ pub(super) fn build_failed_run() -> pb::DrillRun {
             service: "pay.shop".into(),
             guard: "--min-success 99".into(),
             ..super::build_verdict(
-                "breach",
+                VerdictCause::Breach,
                 "pay.shop violated the guard --min-success 99: 15 of 105 requests failed",
             )
         }),

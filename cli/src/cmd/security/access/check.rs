@@ -8,6 +8,7 @@ use std::{
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use mesh::{
+    codes::CallVerdict,
     identity::{SpiffeId, TrustDomain},
     input::one_line,
     model::{ConfigObject, Namespace, ObjectId, Timestamp},
@@ -207,9 +208,9 @@ fn run_policy_test(file: &Path, test: &SpecField<'_>, authorizer: &Authorizer, t
         expect.reject("must be allow, deny or ask (an external provider decides)");
     }
     let decision = authorizer.predict(&call);
-    let verdict = match decision.code() {
-        "allowed" => "allow",
-        "refused" => "deny",
+    let verdict = match CallVerdict::from_code(decision.code()) {
+        CallVerdict::Allowed => "allow",
+        CallVerdict::Refused => "deny",
         _ => "ask",
     };
     let because = decision.to_string();

@@ -2,8 +2,12 @@
 
 use maud::{Markup, html};
 use mesh::{
+    codes::GuardState,
     rules::drill::describe_drill,
-    traffic::{count_total, success_percent},
+    traffic::{
+        count_total, success_percent,
+        verdict::{FAILED, INCONCLUSIVE, RUNNING, SUCCEEDED},
+    },
 };
 use proto::admin::v1::{Drill, DrillMeasurements, DrillRun, RegionProof};
 
@@ -66,9 +70,9 @@ fn render_measurements(measured: &DrillMeasurements) -> Markup {
         (health::render_figures(&figures.collect::<Vec<_>>()))
         @if !failed.is_empty() { p { "Failed: " (failed) } }
         @for guard in measured.guards.iter().take(GUARDS_MAX) {
-            @let state = match guard.state.as_str() {
-                "ok" => HealthState::Healthy,
-                "breached" => HealthState::Failing,
+            @let state = match GuardState::from_code(&guard.state) {
+                GuardState::Ok => HealthState::Healthy,
+                GuardState::Breached => HealthState::Failing,
                 _ => HealthState::NoData,
             };
             p { (state.render_with_text(&guard.state)) " " code { (guard.name) } " " (guard.text) }
@@ -105,7 +109,7 @@ pub(super) fn render_proofs(proofs: &[RegionProof], now_ms: i64) -> Markup {
 }
 
 pub(super) fn render_history(runs: &[DrillRun]) -> Markup {
-    let finished: Vec<_> = runs.iter().filter(|run| run.outcome != "RUNNING").collect();
+    let finished: Vec<_> = runs.iter().filter(|run| run.outcome != RUNNING).collect();
     if finished.is_empty() {
         return html! { p.weak { "No finished drills." } };
     }
@@ -115,9 +119,9 @@ pub(super) fn render_history(runs: &[DrillRun]) -> Markup {
             tbody {
                 @for run in finished.iter().take(HISTORY_MAX) {
                     @let state = match run.outcome.as_str() {
-                        "SUCCEEDED" => HealthState::Healthy,
-                        "FAILED" => HealthState::Failing,
-                        "INCONCLUSIVE" => HealthState::Degraded,
+                        SUCCEEDED => HealthState::Healthy,
+                        FAILED => HealthState::Failing,
+                        INCONCLUSIVE => HealthState::Degraded,
                         _ => HealthState::NoData,
                     };
                     tr data-key=(run.id) {

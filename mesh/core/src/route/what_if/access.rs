@@ -16,6 +16,7 @@ use crate::{
     access::{
         AccessDecision, AccessPrediction, Authorizer, PolicyWorkload, find_application_address, group_by_workload,
     },
+    codes::PredictionCause,
     model::{Endpoint, EndpointState, RegionId, Service, ServiceName},
     spiffe::{SpiffeId, TrustDomain},
     traffic::{TrafficCaller, verdict::describe_pinned as name_first_few},
@@ -231,5 +232,10 @@ fn describe_denial(own: &RegionId, region: &RegionId, verdict: AccessVerdict, ca
             format!("{region} may deny {named} of {own}: its policies depend on the request")
         }
     };
-    build_problem("denied", region.as_str(), text, verdict > AccessVerdict::Depends)
+    build_problem(
+        PredictionCause::Denied,
+        region.as_str(),
+        text,
+        verdict > AccessVerdict::Depends,
+    )
 }

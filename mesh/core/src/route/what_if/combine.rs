@@ -11,7 +11,7 @@ use super::{
     EXISTING_PREFIX, Scenario, TOLERANCE, add_problem, build_problem,
     spillover::{Distribution, distribute_load},
 };
-use crate::model::RegionId;
+use crate::{codes::PredictionCause, model::RegionId};
 
 /// Without a known capacity, a load of more than this multiple of the highest measured one is reported.
 const UNPROVEN_FACTOR: f64 = 1.5;
@@ -148,7 +148,7 @@ impl<'a> ServiceForecasts<'a> {
                 }
                 // The scope's region never gets more than it has now, unless a part of it takes over.
                 let is_new = affected >= TOLERANCE && !is_whole_scope(scenario, region);
-                if problem.cause != "unproven" || is_new {
+                if problem.cause != PredictionCause::Unproven || is_new {
                     add_problem(&mut problems, problem);
                 }
             }
@@ -206,11 +206,11 @@ impl<'a> ServiceForecasts<'a> {
         };
         let mut capacities = self.capacities.iter();
         let hidden = capacities.find(|(region, it)| it.has_endpoints && !is_visible(region));
-        match hidden.filter(|_| problem.cause == "no-endpoint" && problem.rule.is_empty()) {
+        match hidden.filter(|_| problem.cause == PredictionCause::NoEndpoint && problem.rule.is_empty()) {
             Some((region, _)) => {
                 let text =
                     format!("{region} has endpoints, but they are not exported to {client} or not imported there");
-                build_problem("not-exported", region, text, problem.blocks)
+                build_problem(PredictionCause::NotExported, region, text, problem.blocks)
             }
             None => problem.clone(),
         }
@@ -233,18 +233,19 @@ fn find_capacity_problem(
     }
     if capacity.is_some_and(|it| it.is_failing) {
         let text = format!("{region} fails requests or hangs");
-        return Some(build_problem("failing", region, text, true));
+        return Some(build_problem(PredictionCause::Failing, region, text, true));
     }
     let Some(capacity_rps) = capacity.and_then(|it| it.capacity_rps) else {
         let peak = capacity.map_or(0.0, |it| it.peak_rps);
         let text =
             format!("{region} would get {rps:.0}/s; its capacity is unknown, and its measured peak is {peak:.0}/s");
         let is_unproven = rps > peak * UNPROVEN_FACTOR && rps - peak >= NOTABLE_RPS;
-        return is_unproven.then(|| build_problem("unproven", region, text, false));
+        return is_unproven.then(|| build_problem(PredictionCause::Unproven, region, text, false));
     };
     let text =
         format!("{region} would get {rps:.0}/s but can serve {capacity_rps:.0}/s, and the rest fits nowhere else");
-    (excess > capacity_rps * EXCESS_FRACTION_MIN).then(|| build_problem("overloaded", region, text, true))
+    (excess > capacity_rps * EXCESS_FRACTION_MIN)
+        .then(|| build_problem(PredictionCause::Overloaded, region, text, true))
 }
 
 #[cfg(test)]

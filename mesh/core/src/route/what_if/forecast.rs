@@ -17,6 +17,7 @@ use super::{
     routes::{IngressRoutes, RouteIndex},
 };
 use crate::{
+    codes::PredictionCause,
     model::{EndpointId, EndpointState, RegionId, ServiceName, Timestamp},
     route::{ClientAttributes, RouteSource},
     view::{ServiceEntry, View},
@@ -137,7 +138,7 @@ impl RegionForecaster<'_> {
                     format!("{subset} would get {rps:.0}/s, but its remaining endpoints can serve {capacity:.0}/s");
                 add_problem(
                     &mut forecast.problems,
-                    build_problem("overloaded", region.as_str(), text, true),
+                    build_problem(PredictionCause::Overloaded, region.as_str(), text, true),
                 );
             }
         }

@@ -4,6 +4,7 @@ use proto::admin::v1::{PredictedProblem, Prediction};
 
 use super::{Scenario, build_problem, combine::sort_by_severity, promotion::find_promotion_problem};
 use crate::{
+    codes::PredictionCause,
     model::{Endpoint, EndpointState},
     view::View,
 };
@@ -48,7 +49,7 @@ fn find_problem(scenario: &Scenario, members: &[&Endpoint]) -> Option<PredictedP
     let blocks = loses_majority && scenario.evacuated_percent.is_none();
     (1..all)
         .contains(&left)
-        .then(|| build_problem("members", "", text, blocks))
+        .then(|| build_problem(PredictionCause::Members, "", text, blocks))
 }
 
 #[cfg(test)]

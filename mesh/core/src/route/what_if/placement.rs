@@ -11,6 +11,7 @@ use super::{
     routes::{Destination, RouteIndex},
 };
 use crate::{
+    codes::PredictionCause,
     model::{
         CatalogUpdate, EndpointId, EndpointState, GatewayId, ObjectId, PUBLIC_TARGET_LABEL, RegionId, ResourceKey,
         ServiceName, Timestamp,
@@ -245,7 +246,7 @@ impl<'a> ScenarioPlanner<'a> {
         if !has_survivor {
             let mut problem = self.explain_no_survivor(to, during, client);
             // In a drill the endpoints keep serving, as the policy intends.
-            problem.blocks = problem.cause != "residency" || self.scenario.evacuated_percent.is_none();
+            problem.blocks = problem.cause != PredictionCause::Residency || self.scenario.evacuated_percent.is_none();
             if served < TOLERANCE {
                 problem.text = format!("{EXISTING_PREFIX}{}", problem.text);
                 problem.blocks = false;
@@ -258,7 +259,12 @@ impl<'a> ScenarioPlanner<'a> {
             return None;
         }
         let remote = sum_shares(during, |candidate| candidate.tier.is_remote());
-        let mut problem = build_problem("partial", client.as_str(), String::new(), served - kept < TOLERANCE);
+        let mut problem = build_problem(
+            PredictionCause::Partial,
+            client.as_str(),
+            String::new(),
+            served - kept < TOLERANCE,
+        );
         if during.leave_max < 1.0 && remote + TOLERANCE >= during.leave_max {
             let percent = during.leave_max * 100.0;
             problem.text =
@@ -278,7 +284,7 @@ impl<'a> ScenarioPlanner<'a> {
         });
         let ready = plan.candidates().find(|it| it.endpoint.state == EndpointState::Ready);
         let policies = FailoverPolicies::for_service(&self.during, &to.target.service);
-        let (mut cause, rule) = ("no-endpoint", self.find_limiting_rule(to));
+        let (mut cause, rule) = (PredictionCause::NoEndpoint, self.find_limiting_rule(to));
         let text = match (ready.map(|it| policies.pinned_by(&it.endpoint.locality.region)), rule) {
             (None, None) => format!("the clients in {client} have no ready endpoint"),
             (None, Some(rule)) => format!("{rule}: {} has no ready endpoint", to.target.describe()),
@@ -290,7 +296,7 @@ impl<'a> ScenarioPlanner<'a> {
             ),
             (_, Some(rule)) => format!("{rule}: only {place} has ready endpoints of {}", to.target.describe()),
             _ if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => {
-                cause = "residency";
+                cause = PredictionCause::Residency;
                 format!("an egress gateway serves only the clients in {client}")
             }
             _ if ready.is_some_and(|it| it.endpoint.is_single_active()) => {
@@ -324,11 +330,16 @@ impl<'a> ScenarioPlanner<'a> {
         };
         let region = &endpoint.locality.region;
         let problem = |cause, text| build_problem(cause, region.as_str(), text, true);
-        let unreachable = |detail| problem("unreachable", format!("region {region} is unreachable{detail}"));
+        let unreachable = |detail| {
+            problem(
+                PredictionCause::Unreachable,
+                format!("region {region} is unreachable{detail}"),
+            )
+        };
         match reason {
             RankReason::RegionExcluded(_, policy) => explain_residency(policy, client),
             RankReason::Ejected(fault, _) if is_connection_fault(*fault) => unreachable(format!(" from {client}")),
-            RankReason::Ejected(..) => problem("failing", format!("{region} fails requests or hangs")),
+            RankReason::Ejected(..) => problem(PredictionCause::Failing, format!("{region} fails requests or hangs")),
             RankReason::GatewaysOut(id) => {
                 unreachable(format!(" from {client}: no gateway into cluster {id} responds"))
             }
@@ -337,7 +348,7 @@ impl<'a> ScenarioPlanner<'a> {
             }
             _ => {
                 let text = format!("cannot use region {region}: {reason}");
-                build_problem("no-endpoint", client.as_str(), text, true)
+                build_problem(PredictionCause::NoEndpoint, client.as_str(), text, true)
             }
         }
     }
@@ -347,7 +358,7 @@ fn explain_residency(policy: &ObjectId, client: &RegionId) -> PredictedProblem {
     let text = format!("{policy} excludes the other regions for the clients in {client}");
     PredictedProblem {
         rule: policy.to_string(),
-        ..build_problem("residency", client.as_str(), text, true)
+        ..build_problem(PredictionCause::Residency, client.as_str(), text, true)
     }
 }
 

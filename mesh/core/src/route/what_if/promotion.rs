@@ -7,6 +7,7 @@ use proto::admin::v1::PredictedProblem;
 
 use super::{Scenario, build_problem};
 use crate::{
+    codes::PredictionCause,
     model::{Endpoint, EndpointState},
     view::{ServiceEntry, View},
 };
@@ -60,5 +61,10 @@ pub(super) fn find_promotion_problem(
         active.id,
         standbys.join(" or ")
     );
-    Some(build_problem("promote", active.locality.region.as_str(), text, false))
+    Some(build_problem(
+        PredictionCause::Promote,
+        active.locality.region.as_str(),
+        text,
+        false,
+    ))
 }

@@ -6,6 +6,7 @@ use super::{
     DrillJudgment, FAILED, NOTHING_TO_MOVE, SUCCEEDED, StatsByService, build_judgment, describe_pinned,
     describe_requests,
 };
+use crate::codes::VerdictCause;
 
 /// The TCP connections and long streams at the end of a full evacuation. Empty for other drills.
 #[derive(Clone, Debug, Default)]
@@ -40,13 +41,13 @@ impl StreamEvidence {
 
     /// Reopened connections show that an evacuation worked, however few requests there were.
     pub(super) fn or_reopened(&self, judgment: DrillJudgment, stats: &StatsByService) -> DrillJudgment {
-        if !self.drain || self.reopened == 0 || judgment.1.cause != "no-traffic" {
+        if !self.drain || self.reopened == 0 || judgment.1.cause != VerdictCause::NoTraffic {
             return judgment;
         }
         let (connections, requests) = (describe_connections(self.reopened), describe_requests(stats.values()));
         build_judgment(
             SUCCEEDED,
-            "",
+            VerdictCause::None,
             format!("{connections} drained and reopened elsewhere, and {requests}"),
         )
     }
@@ -57,7 +58,7 @@ impl StreamEvidence {
             return (outcome, verdict);
         };
         if self.drain && outcome != FAILED {
-            (outcome, verdict) = build_judgment(FAILED, "not-moved", text);
+            (outcome, verdict) = build_judgment(FAILED, VerdictCause::NotMoved, text);
             verdict.service = self.open.keys().next().cloned().unwrap_or_default();
         } else if verdict.text == NOTHING_TO_MOVE {
             verdict.text = text;

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures_util::{StreamExt, future::join, stream};
 use mesh::{
+    codes::ProbeFault,
     identity::{ExpectedPeer, SystemRole},
     model::{EndpointState, Gateway},
     net::grpc::{self, ClientCredentials},
@@ -51,7 +52,7 @@ pub(super) async fn probe_connectivity(context: &NodeContext, state: &CatalogSta
                 .iter_mut()
                 .find(|it| has_passed(it, "gateway", gateway.id.as_str()))
         {
-            (row.fault, row.detail) = ("probe-failed".to_owned(), detail);
+            (row.fault, row.detail) = (ProbeFault::ProbeFailed.into(), detail);
         }
     }
     rows

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use http::HeaderMap;
 use mesh::{
+    codes::CallVerdict,
     identity::{SpiffeId, TrustDomain},
     model::{Endpoint, Port, ServiceName},
     rules::{
@@ -35,9 +36,9 @@ type AccessImpact = (Option<AccessLoss>, String);
 impl AccessLoss {
     fn as_str(self) -> &'static str {
         match self {
-            Self::Depends => "depends",
-            Self::Partly => "partly",
-            Self::Refused => "refused",
+            Self::Depends => CallVerdict::Depends.code(),
+            Self::Partly => CallVerdict::Partly.code(),
+            Self::Refused => CallVerdict::Refused.code(),
         }
     }
 

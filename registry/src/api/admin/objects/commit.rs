@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mesh::{model::ServiceName, traffic::TrafficEdge};
+use mesh::{codes::ApplyResult, model::ServiceName, traffic::TrafficEdge};
 use proto::admin::v1 as pb;
 
 use super::{
@@ -79,7 +79,7 @@ impl AdminHandler {
         self.warn_about_older_proxies(&preview, &mut steps);
         warn_about_shared_issuers(&state, &mut steps);
         preview.warn_about_lifted_guardrails(&mut steps);
-        let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
+        let is_refused = steps.iter().any(|step| step.outcome.change == ApplyResult::Refused);
         // First, because the request may also have a Gateway of the Gateway API with that ID.
         let replaced = list_replaced_gateways(&state, &steps).into_iter();
         let mut commands: Vec<_> = replaced.map(|id| self.object_command(id, None, Vec::new())).collect();

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh::{
+    codes::ApplyResult,
     model::{ObjectId, Timestamp},
     rules::{
         ParsedObject, Spec,
@@ -35,7 +36,10 @@ const AUTHOR: &str = "expiry";
 impl AdminHandler {
     /// Records the expiry of a planned change, or cancels a pending one if `expires_at` is `None`.
     pub(super) fn plan_expiry(&self, state: &CatalogState, step: &mut ApplyStep, expires_at: Option<Timestamp>) {
-        let is_stored = !matches!(step.outcome.change.as_str(), "refused" | "skipped");
+        let is_stored = !matches!(
+            ApplyResult::from_code(&step.outcome.change),
+            ApplyResult::Refused | ApplyResult::Skipped
+        );
         let Some(target) = step.outcome.name.clone().filter(|_| is_stored) else {
             return;
         };
@@ -52,7 +56,7 @@ impl AdminHandler {
         if expires_at <= self.context.now() {
             // Not an error, so that a directory with an expired object can still be applied.
             (step.command, step.object) = (None, None);
-            "skipped".clone_into(&mut step.outcome.change);
+            step.outcome.change = ApplyResult::Skipped.into();
             return step.warn(&path, "has passed, so the object is not applied");
         }
         let restore = match &pending {

@@ -4,6 +4,7 @@
 use std::cell::LazyCell;
 
 use mesh::{
+    codes::ApplyResult,
     model::{ObjectId, RegionId},
     rules::{IngressRole, gateway::ISTIO_GATEWAY_KIND},
 };
@@ -43,7 +44,7 @@ pub(super) fn skip_unused_objects(
     for (text, step) in objects
         .iter()
         .zip(steps)
-        .filter(|(_, step)| step.outcome.change == "refused")
+        .filter(|(_, step)| step.outcome.change == ApplyResult::Refused)
     {
         let body = parse_body(text);
         // The controller sends these kinds only for an ingress, and reports a rejection in the object's status.
@@ -77,7 +78,7 @@ fn mark_skipped(step: &mut ApplyStep) {
     }
     step.warn("kind", IngressRole::SKIPPED);
     (step.outcome.before, step.outcome.after, step.expiry_command) = (String::new(), String::new(), None);
-    "skipped".clone_into(&mut step.outcome.change);
+    step.outcome.change = ApplyResult::Skipped.into();
 }
 
 /// For a client that may know only one kind, `Gateway` means Istio's, unless the Gateway API's has had that name.

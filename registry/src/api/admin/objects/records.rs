@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
+    codes::ApplyResult,
     model::{Export, ExportAudience, ImportPolicy, RegionId, ServiceName, Tenant, TenantId},
     rules::{ObjectKind, RecordSpec},
 };
@@ -36,7 +37,7 @@ impl AdminHandler {
         let before = held.map(|held| held.to_object().to_string());
         step.set_change(before.as_deref(), Some(&after.to_string()));
         if matches!(&record, RecordSpec::OidcBinding(name, _) if state.is_binding_suspended(name)) {
-            "changed".clone_into(&mut step.outcome.change);
+            step.outcome.change = ApplyResult::Changed.into();
             step.warn(
                 "spec",
                 "was suspended when its tenant or issuer was removed; applying it grants access again",
@@ -44,9 +45,9 @@ impl AdminHandler {
         }
         if matches!(&record, RecordSpec::Tenant(id, ..) if before.is_some() && state.tenant_home(id).is_none()) {
             // This region becomes its home.
-            "changed".clone_into(&mut step.outcome.change);
+            step.outcome.change = ApplyResult::Changed.into();
         }
-        let is_changed = step.outcome.change != "unchanged";
+        let is_changed = step.outcome.change != ApplyResult::Unchanged;
         let command = match record {
             RecordSpec::Tenant(id, namespaces, quota) => {
                 let region = state.tenant_home(&id).cloned();
@@ -94,7 +95,7 @@ impl AdminHandler {
             RecordSpec::OidcBinding(name, spec) => CatalogCommand::SetOidcBinding { name, spec: Some(spec) },
         };
         self.check_role(&command, &mut step);
-        if is_changed && step.outcome.change != "refused" {
+        if is_changed && step.outcome.change != ApplyResult::Refused {
             step.command = Some(command);
         }
         step
@@ -136,7 +137,7 @@ impl AdminHandler {
         };
         let mut step = ApplyStep::default();
         step.set_change(held.map(|held| held.to_object().to_string()).as_deref(), None);
-        if step.outcome.change == "removed" {
+        if step.outcome.change == ApplyResult::Removed {
             step.command = Some(command.clone());
             self.check_role(&command, &mut step);
         }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
+    codes::ApplyResult,
     model::{Namespace, ObjectId},
     rules::access::SameMeshSpec,
 };
@@ -91,7 +92,7 @@ impl AdminHandler {
     ) -> ApiResult<(Vec<ApplyStep>, BTreeSet<MemberKey>)> {
         let mut steps = self.plan_in_scope(state, scope, request)?;
         let mut members = if set.prune { BTreeSet::new() } else { stored.clone() };
-        if !set.allow_empty && steps.iter().all(|step| step.outcome.change == "skipped") {
+        if !set.allow_empty && steps.iter().all(|step| step.outcome.change == ApplyResult::Skipped) {
             return Err(refuse(
                 "no objects to apply; to remove a whole set, use isthmus delete --applyset",
             ));
@@ -99,7 +100,7 @@ impl AdminHandler {
         for step in &mut steps {
             let key = to_key(step);
             if !stored.contains(&key) {
-                if step.outcome.change == "skipped" {
+                if step.outcome.change == ApplyResult::Skipped {
                     continue;
                 }
                 if !step.outcome.before.is_empty() {
@@ -201,17 +202,20 @@ fn reject_foreign_members(state: &CatalogState, own: &ObjectId, steps: &mut [App
             owners.extend(members.into_iter().map(|key| (key, name.replace('.', "/"))));
         }
     }
-    for step in steps.iter_mut().filter(|step| step.outcome.change != "skipped") {
+    for step in steps
+        .iter_mut()
+        .filter(|step| step.outcome.change != ApplyResult::Skipped)
+    {
         let owner = match owners.get(&to_key(step)) {
             Some(name) => format!("apply set {name}"),
             None if is_from_controller(&parse_body(&step.outcome.before)) => "the Kubernetes controller".to_owned(),
             None => continue,
         };
         step.outcome.findings.retain(|it| it.refused);
-        if step.outcome.change == "removed" {
+        if step.outcome.change == ApplyResult::Removed {
             (step.command, step.expiry_command) = (None, None);
             step.outcome.after.clone_from(&step.outcome.before);
-            "unchanged".clone_into(&mut step.outcome.change);
+            step.outcome.change = ApplyResult::Unchanged.into();
             step.warn("", &format!("is not removed, because it now belongs to {owner}"));
         } else {
             step.reject(

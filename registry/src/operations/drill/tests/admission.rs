@@ -1,6 +1,6 @@
 //! Tests of what a drill may do to other regions, and of what its record keeps.
 
-use mesh::route::what_if::list_pinned;
+use mesh::{codes::VerdictCause, route::what_if::list_pinned};
 
 use super::{
     super::{admit::find_lost_services, evacuation::end_all_drills, find_unknown_target},
@@ -45,7 +45,7 @@ fn imported_service_is_evacuated_from_its_own_region() {
 fn only_a_drill_of_the_own_region_is_a_proof() {
     for (region, is_proof) in [("eu", true), ("us", false)] {
         let mut drill = build_drill("d1", &json!({"region": region}));
-        drill.mark_finished(DrillEnding::new(SUCCEEDED, "", "served"));
+        drill.mark_finished(DrillEnding::new(SUCCEEDED, VerdictCause::None, "served"));
         let CatalogCommand::PutDrillRun { run, .. } = drill.to_command() else {
             panic!("a drill is stored by PutDrillRun");
         };
