@@ -71,7 +71,7 @@ Exit codes: 0 done · 1 failed · 2 wrong usage or a value that was refused as m
 
 /// A multi-cluster service mesh: service registry, federation gateway and sidecar proxy.
 #[derive(Debug, Parser)]
-#[command(name = "isthmus", version = env!("ISTHMUS_VERSION"), about, after_help = AFTER_HELP, propagate_version = true)]
+#[command(name = "isthmus", version = env!("ISTHMUS_VERSION"), after_help = AFTER_HELP, propagate_version = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: GlobalOptions,
