@@ -7,6 +7,7 @@ on:
   workflow_dispatch:
   pull_request:
     paths:
+      - .dockerignore
       - .github/workflows/kind.yml
       - cli/src/cmd/kind.rs
       - deploy/docker/**

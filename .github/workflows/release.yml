@@ -47,6 +47,12 @@ jobs:
           # Image names must be in lower case.
           echo "image=$REGISTRY/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
 
+  ci:
+    needs: version
+    permissions:
+      contents: read
+    uses: ./.github/workflows/ci.yml
+
   packages:
     needs: version
     strategy:
@@ -90,8 +96,8 @@ jobs:
           if-no-files-found: error
 
   image:
-    # Nothing is pushed until the packages of both architectures work.
-    needs: [version, packages]
+    # Nothing is pushed until CI passes and the packages of both architectures work.
+    needs: [version, ci, packages]
     strategy:
       matrix:
         include:
