@@ -235,3 +235,23 @@ fn relative_links_in_documents_exist() {
     }
     assert_no_violations("relative links exist", &dead);
 }
+
+#[test]
+fn removing_the_package_stops_and_disables_every_unit() {
+    let [prerm, postrm] = ["prerm", "postrm"].map(|name| read_source_files(name).into_values().collect::<String>());
+    let units = read_source_files(".service");
+    let units: Vec<_> = units
+        .keys()
+        .filter_map(|path| path.strip_prefix("deploy/systemd/"))
+        .collect();
+    assert!(!units.is_empty());
+
+    for unit in units {
+        let daemon = unit.trim_start_matches("isthmus-").trim_end_matches(".service");
+        assert!(prerm.contains(unit), "prerm does not stop {unit}");
+        assert!(
+            postrm.split([' ', ';']).any(|word| word == daemon),
+            "postrm does not disable {unit}"
+        );
+    }
+}
