@@ -16,7 +16,7 @@ pub fn read_stream(stream: impl Read, limit: &InputLimit) -> io::Result<Vec<u8>>
     Ok(bytes)
 }
 
-/// Reads and [`decode`]s a text file, failing if it is larger than the limit. Blocking.
+/// Reads and decodes a text file, failing if it is larger than the limit. Blocking.
 pub fn read_text(path: impl AsRef<Path>, limit: &InputLimit) -> io::Result<String> {
     read_stream(File::open(path)?, limit).map(decode_text)
 }

@@ -57,7 +57,7 @@ pub struct GrpcCaller {
 }
 
 impl GrpcCaller {
-    /// Returns the request's client, or `None` if the request did not come through [`serve`].
+    /// Returns the request's client, or `None` if the request did not come through [`serve_grpc`].
     pub fn from_request<T>(request: &tonic::Request<T>) -> Option<&Self> {
         request.extensions().get()
     }

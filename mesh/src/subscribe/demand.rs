@@ -179,7 +179,7 @@ impl EndpointLoader {
     }
 
     /// Waits until the current view has the endpoints of `service`. Never blocks if they are loaded. Otherwise requests
-    /// them, once for all concurrent callers, and waits up to [`DemandConfig::wait`]. Fails immediately if the registry
+    /// them, once for all concurrent callers, and waits up to [`EndpointLoaderConfig::wait`]. Fails immediately if the registry
     /// has been unreachable for longer than that.
     ///
     /// # Errors

@@ -53,7 +53,7 @@ impl Running {
         self.context.replica.announce_address(node).await
     }
 
-    /// Permanently removes this node from the Raft group. Then shut it down and call [`crate::forget`].
+    /// Permanently removes this node from the Raft group. Then shut it down and call [`crate::forget_node`].
     ///
     /// # Errors
     /// If too few nodes would remain, or the region has no leader.

@@ -14,7 +14,8 @@ use crate::{
 pub struct ServiceEntry {
     /// The service's definition. `None` if endpoints arrived without one; such a service does not resolve.
     pub service: Option<Arc<Service>>,
-    /// The service's endpoints, ordered by ID. Empty if the view does not load them; see [`View::holds_endpoints_of`].
+    /// The service's endpoints, ordered by ID. Empty if the view does not load them; see
+    /// [`super::View::holds_endpoints_of`].
     pub endpoints: OrdMap<EndpointId, Arc<Endpoint>>,
     /// Configuration objects that apply to the service.
     pub rulings: OrdMap<ObjectId, Arc<ParsedObject>>,

@@ -48,7 +48,7 @@ tokio::task_local! {
 pub struct CallAbortHandle(Shutdown);
 
 impl CallAbortHandle {
-    /// Returns the request's handle, or a no-op one if the request did not come through [`super::serve`].
+    /// Returns the request's handle, or a no-op one if the request did not come through [`super::serve_grpc`].
     #[must_use]
     pub fn from_request<T>(request: &tonic::Request<T>) -> Self {
         request.extensions().get().cloned().unwrap_or_default()

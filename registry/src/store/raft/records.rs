@@ -41,7 +41,7 @@ pub(crate) struct LastAppliedMarker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FlushUrgency {
     Later,
-    /// Queue [`RecordBuffer::write`] on the database.
+    /// Queue [`CatalogWriteBuffer::write`] on the database.
     Now,
     /// Queue the write and wait for it.
     Overdue,

@@ -385,8 +385,8 @@ impl RaftReplica {
         }
     }
 
-    /// Streams a snapshot of the catalog at one revision, without blocking writes. [`super::restore`] rejects a
-    /// truncated snapshot.
+    /// Streams a snapshot of the catalog at one revision, without blocking writes. [`super::restore_snapshot`]
+    /// rejects a truncated snapshot.
     #[must_use]
     pub fn snapshot(&self) -> mpsc::Receiver<Bytes> {
         let (chunks, receiver) = mpsc::channel(4);
