@@ -2,7 +2,7 @@
 
 use mesh::traffic::{RequestStats, guard::StatsByService};
 
-use crate::measurements::observe::counts::CalleeCounts;
+use crate::measurements::counts::CalleeCounts;
 
 /// Compares each service as a whole with its baseline, because a drill changes which region gets whose requests.
 pub(super) fn fail_unusual_statuses(counts: &mut CalleeCounts, baseline: &[StatsByService]) {

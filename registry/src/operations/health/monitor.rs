@@ -67,7 +67,7 @@ fn render_metrics(services: &[pb::ServiceHealth]) -> String {
             true,
         ),
     ] {
-        write_metric_header(text, name, "gauge", help);
+        write_metric_header(&mut text, name, "gauge", help);
         let problems = services
             .iter()
             .filter(|service| !is_dormant(service))

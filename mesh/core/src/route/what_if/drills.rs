@@ -2,7 +2,7 @@
 
 use proto::admin::v1::{DrillRun, Prediction};
 
-use super::{Scenario, add_problem, build_problem};
+use super::{PredictionCause, Scenario, add_problem, build_problem};
 use crate::traffic::verdict::SUCCEEDED;
 
 /// Marks the services that were not served when the scope was evacuated, and have passed no such drill since. `runs` are
@@ -32,7 +32,10 @@ pub fn add_failed_drills(prediction: &mut Prediction, scenario: &Scenario, runs:
                         "it failed the drill {}: {}; repeat that after a fix",
                         run.id, row.problem
                     );
-                    add_problem(&mut predicted.problems, build_problem("failing", "", text, true));
+                    add_problem(
+                        &mut predicted.problems,
+                        build_problem(PredictionCause::Failing, "", text, true),
+                    );
                     false
                 }
                 // A success names a service only if some were not tested.
