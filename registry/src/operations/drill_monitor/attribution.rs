@@ -18,28 +18,3 @@ pub(super) fn fail_unusual_statuses(counts: &mut CalleeCounts, baseline: &[Stats
         }
     }
 }
-
-/// While the one service that a drill targets serves all its requests, those that wait for others may be long polls, and
-/// are not overdue. Returns a service that has such requests.
-pub(super) fn excuse_other_services(
-    target: &str,
-    latest: &mut CalleeCounts,
-    waiting: &mut CalleeCounts,
-) -> Option<String> {
-    let mut of_target = RequestStats::default();
-    for (_, stats) in latest.iter().filter(|(callee, _)| callee.service.to_string() == target) {
-        of_target.merge(stats);
-    }
-    if of_target.served() == 0 || of_target.slo_misses(None) > 0 {
-        return None;
-    }
-
-    let mut excused = None;
-    for (callee, stats) in latest.iter_mut().chain(waiting) {
-        if stats.waiting.overdue > 0 && callee.service.to_string() != target {
-            stats.waiting.overdue = 0;
-            excused = Some(callee.service.to_string());
-        }
-    }
-    excused
-}

@@ -130,12 +130,6 @@ impl DrillMonitor {
             );
             add(text, false);
         }
-        if let Some(service) = &self.tally.undecided {
-            add(
-                format!("the requests that still wait for {service}, which hang or are long polls"),
-                true,
-            );
-        }
         let streams = self.tally.collect_streams(run);
         if let Some(text) = streams.describe_open().filter(|_| run.ended_at_ms != 0) {
             add(text, false);

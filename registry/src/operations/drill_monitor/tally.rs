@@ -21,7 +21,7 @@ use proto::{
 };
 
 use super::{
-    attribution::{excuse_other_services, fail_unusual_statuses},
+    attribution::fail_unusual_statuses,
     edge_gateway::EdgeGatewayTally,
     placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares, is_public_dns},
     series::DrillSeries,
@@ -84,8 +84,6 @@ pub(super) struct DrillTally {
     pub(super) latest: DrillStats,
     /// The part of `whole` after the pause of a promotion.
     pub(super) resumed: Option<DrillStats>,
-    /// A service whose overdue requests count neither for nor against the drill.
-    pub(super) undecided: Option<String>,
 }
 
 pub(super) fn evacuation_scope(run: &pb::DrillRun) -> Option<&pb::EndpointScope> {
@@ -316,10 +314,6 @@ impl DrillTally {
         for (_, counts, _) in &self.recent {
             merge_counts(&mut latest, counts);
         }
-        let target = injected_fault(run)
-            .map(|it| &it.service)
-            .or(evacuation_scope(run).map(|it| &it.service));
-        self.undecided = target.and_then(|target| excuse_other_services(target, &mut latest, &mut waiting));
         merge_counts(&mut totals, &waiting);
         self.resumed = self.after_pause.clone().map(|mut counts| {
             merge_counts(&mut counts, &waiting);

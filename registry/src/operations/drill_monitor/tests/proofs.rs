@@ -39,28 +39,22 @@ fn client_errors_fail_a_drill_only_if_they_clearly_rise() {
 }
 
 #[test]
-fn long_polls_do_not_fail_the_drill_of_another_service() {
-    for (target, polls_end, expected) in [
-        (PAY, 8, "SUCCEEDED"),
-        (PAY, 10, "INCONCLUSIVE no-measurements"),
-        ("", 10, "FAILED not-served"),
-    ] {
-        let mut drill = start_without_flags();
-        let evacuation = drill.run.spec.as_mut().unwrap().evacuate.as_mut().unwrap();
-        evacuation.scope.as_mut().unwrap().service = target.into();
-        for second in 0..10 {
-            let mut report = build_report(1, vec![build_traffic("us", 100, 0)]);
-            report.waiting.extend((second < polls_end).then(|| Traffic {
-                service: "queue.shop".to_owned(),
-                waiting_classes: vec![bucket_index(2_000_000).into()],
-                waiting_counts: vec![40],
-                overdue: 40,
-                ..build_traffic("eu", 0, 0)
-            }));
-            assert_eq!(drill.poll(vec![("eu", report)]).is_some(), target.is_empty());
-        }
-        assert_eq!(drill.end(), expected);
+fn hang_of_another_service_ends_a_drill() {
+    let mut drill = start_without_flags();
+    let evacuation = drill.run.spec.as_mut().unwrap().evacuate.as_mut().unwrap();
+    evacuation.scope.as_mut().unwrap().service = PAY.into();
+    for _ in 0..10 {
+        let mut report = build_report(1, vec![build_traffic("us", 100, 0)]);
+        report.waiting.push(Traffic {
+            service: "cart.shop".to_owned(),
+            waiting_classes: vec![bucket_index(2_000_000).into()],
+            waiting_counts: vec![40],
+            overdue: 40,
+            ..build_traffic("eu", 0, 0)
+        });
+        assert!(drill.poll(vec![("eu", report)]).is_some());
     }
+    assert_eq!(drill.end(), "FAILED not-served");
 }
 
 #[test]
