@@ -21,14 +21,11 @@ const WINDOWS_MAX: usize = 10;
 pub struct ResponseStartHistory {
     /// The start and the slowest response of each window, oldest first.
     windows: VecDeque<(Duration, Duration)>,
-    /// The slowest of the responses that were recorded last.
-    latest: Duration,
 }
 
 impl ResponseStartHistory {
     /// Records the slowest response since the last call.
     pub fn record(&mut self, slowest: Duration, now: Duration) {
-        self.latest = slowest;
         match self.windows.back_mut() {
             Some((start, known)) if now < *start + WINDOW => *known = slowest.max(*known),
             _ => {
@@ -41,15 +38,13 @@ impl ResponseStartHistory {
     }
 
     /// The age above which a request is overdue. Ignores the slowest of several windows: the late responses at the end
-    /// of one hang must not hide the next. They count only while such responses keep coming, as from a queue that has run empty.
+    /// of one hang must not hide the next.
     #[must_use]
     pub fn overdue_after(&self) -> Duration {
         let mut slowest: Vec<_> = self.windows.iter().map(|(_, slowest)| *slowest).collect();
         slowest.sort_unstable();
         let usual = slowest.get(slowest.len().saturating_sub(2));
-        usual.map_or(OVERDUE_UNKNOWN, |usual| {
-            self.latest.max(*usual).saturating_mul(2).max(OVERDUE_MIN)
-        })
+        usual.map_or(OVERDUE_UNKNOWN, |usual| usual.saturating_mul(2).max(OVERDUE_MIN))
     }
 }
 
@@ -104,6 +99,14 @@ mod tests {
     }
 
     #[test]
+    fn one_slow_response_does_not_hide_the_hang_that_follows() {
+        let mut history = ResponseStartHistory::default();
+        history.record(Duration::from_millis(5), Duration::ZERO);
+        history.record(Duration::from_secs(20), WINDOW);
+        assert_eq!(history.overdue_after(), OVERDUE_MIN);
+    }
+
+    #[test]
     fn hang_and_short_slowdown_do_not_become_usual() {
         let mut history = LatencyHistory::default();
         for (reports, ms, failed) in [(3, 5, 0), (2, 150, 0), (100, 200, 1)] {
@@ -112,19 +115,6 @@ mod tests {
             counts.failed.insert("caller-left".into(), failed);
             (0..reports).for_each(|_| history.record(&counts));
             assert_eq!(history.abandoned_after(), ABANDONED_MIN, "after {ms} ms");
-        }
-    }
-
-    #[test]
-    fn long_polls_are_usual_from_their_first_response() {
-        let mut history = ResponseStartHistory::default();
-        for (second, slowest_ms, limit_ms) in [(0, 5, 1_500), (30, 5, 1_500), (45, 15_000, 30_000), (50, 5, 1_500)] {
-            history.record(Duration::from_millis(slowest_ms), Duration::from_secs(second));
-            assert_eq!(
-                history.overdue_after(),
-                Duration::from_millis(limit_ms),
-                "at {second} s"
-            );
         }
     }
 }
