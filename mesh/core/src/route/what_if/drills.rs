@@ -12,7 +12,9 @@ pub fn add_failed_drills(prediction: &mut Prediction, scenario: &Scenario, runs:
         return;
     }
 
-    let (asked, mut undecided) = (&scenario.scope, Vec::from_iter(&mut prediction.services));
+    let asked = &scenario.scope;
+    // Each with the highest percentage that it has passed in a newer run.
+    let mut undecided = Vec::from_iter(prediction.services.iter_mut().map(|it| (it, None::<u32>)));
     for run in runs {
         let scope = run.spec.and_then(|spec| spec.evacuate?.scope);
         let scope =
@@ -22,25 +24,28 @@ pub fn add_failed_drills(prediction: &mut Prediction, scenario: &Scenario, runs:
         };
         let has_failed_requests = matches!(&*verdict.cause, "not-served" | "breach") && verdict.limit_ms == 0;
         let rows = run.measurements.unwrap_or_default().services;
-        undecided.retain_mut(|predicted| {
-            if !scope.service.is_empty() && scope.service != predicted.service {
+        undecided.retain_mut(|(predicted, passed)| {
+            if !scope.service.is_empty() && scope.service != predicted.service || *passed >= Some(run.percent) {
                 return true;
             }
-            match rows.iter().find(|row| row.service == predicted.service) {
-                Some(row) if has_failed_requests && !row.problem.is_empty() => {
-                    let text = format!(
-                        "it failed the drill {}: {}; repeat that after a fix",
-                        run.id, row.problem
-                    );
-                    add_problem(
-                        &mut predicted.problems,
-                        build_problem(PredictionCause::Failing, "", text, true),
-                    );
-                    false
-                }
-                // A success names a service only if some were not tested.
-                row => run.outcome != SUCCEEDED || row.is_none() && !verdict.service.is_empty(),
+            // A success names a service only if some were not tested, and its rows do not tell which.
+            if run.outcome == SUCCEEDED && verdict.service.is_empty() {
+                *passed = Some(run.percent);
             }
+
+            let row = rows.iter().find(|row| row.service == predicted.service);
+            let Some(row) = row.filter(|row| has_failed_requests && !row.problem.is_empty()) else {
+                return true;
+            };
+            let text = format!(
+                "it failed the drill {}: {}; after a fix, repeat that with --service {}",
+                run.id, row.problem, row.service
+            );
+            add_problem(
+                &mut predicted.problems,
+                build_problem(PredictionCause::Failing, "", text, true),
+            );
+            false
         });
     }
 }
@@ -96,20 +101,42 @@ mod tests {
             ([("us", ""), failed], None, 1),
             ([("eu", "not-moved"), passed], None, 0),
         ] {
-            let services = vec![pb::ServicePrediction {
-                service: "pay.shop".into(),
-                ..Default::default()
-            }];
-            let mut prediction = Prediction {
-                services,
-                ..Default::default()
-            };
-            let scenario = Scenario {
-                scope: build_scope("eu"),
-                evacuated_percent,
-            };
-            add_failed_drills(&mut prediction, &scenario, runs.iter().map(build_run));
-            assert_eq!(prediction.services[0].problems.len(), problems, "{runs:?}");
+            assert_eq!(
+                count_problems(runs.each_ref().map(build_run), evacuated_percent),
+                problems,
+                "{runs:?}"
+            );
         }
+    }
+
+    #[test]
+    fn smaller_or_incomplete_drill_clears_no_failure() {
+        for (percent, untested, problems) in [(50, "", 0), (10, "", 1), (100, "pay.shop", 1), (100, "cart.shop", 1)] {
+            let (mut passed, mut failed) = (build_run(&("eu", "")), build_run(&("eu", "not-served")));
+            (passed.percent, failed.percent) = (percent, 50);
+            passed.verdict.as_mut().unwrap().service = untested.into();
+            assert_eq!(
+                count_problems([passed, failed], None),
+                problems,
+                "{percent}, {untested}"
+            );
+        }
+    }
+
+    fn count_problems(runs: [DrillRun; 2], evacuated_percent: Option<u32>) -> usize {
+        let services = vec![pb::ServicePrediction {
+            service: "pay.shop".into(),
+            ..Default::default()
+        }];
+        let mut prediction = Prediction {
+            services,
+            ..Default::default()
+        };
+        let scenario = Scenario {
+            scope: build_scope("eu"),
+            evacuated_percent,
+        };
+        add_failed_drills(&mut prediction, &scenario, runs.into_iter());
+        prediction.services[0].problems.len()
     }
 }
