@@ -129,11 +129,15 @@ impl RequestStats {
     /// Like [`Self::excess_client_errors`], for redirects.
     #[doc(hidden)]
     pub fn excess_redirects<'a>(&self, usual: impl Iterator<Item = &'a Self>) -> Option<f64> {
-        let rate = |stats: &Self| ClientErrorRate {
-            errors: stats.redirects.into(),
-            ..stats.client_error_rate()
-        };
-        rate(self).excess_over(usual.map(rate).reduce(ClientErrorRate::max)?)
+        self.redirect_rate()
+            .excess_over(usual.map(Self::redirect_rate).reduce(ClientErrorRate::max)?)
+    }
+
+    pub(super) fn redirect_rate(&self) -> ClientErrorRate {
+        ClientErrorRate {
+            errors: self.redirects.into(),
+            ..self.client_error_rate()
+        }
     }
 
     /// Counts this part of the redirects as failures.

@@ -15,6 +15,7 @@ pub use self::{
 use super::{
     RequestStats,
     budget::MISSED_MIN,
+    client_errors::ClientErrorRate,
     count_failed, count_total,
     guard::{
         DrillGuard, DrillStats, EARLY_TIME, GuardBreach, GuardWindow, RECENT_WINDOW, REQUESTS_MIN, StatsByService,
@@ -164,23 +165,23 @@ fn find_doubt(evidence: &DrillEvidence<'_>) -> Option<String> {
         stats,
         ..
     } = *evidence;
-    let describe_rise = |(service, counts): (&String, &RequestStats)| {
-        let (usual, rate) = (
-            baseline.first()?.get(service)?.client_error_rate(),
-            counts.client_error_rate(),
-        );
-        let [from, to] = [usual, rate].map(|it| it.share() * 100.0);
-        // Traffic may have changed just before the drill.
-        let has_risen = rate.exceeds(usual, 0.5)
-            && rate.share() > baseline.last()?.get(service)?.client_error_rate().share() + 0.01;
-        has_risen.then(|| format!("{service}: 4xx responses rose from {from:.0} % to {to:.0} %"))
+    let find_rise = |what: &str, rate_of: fn(&RequestStats) -> ClientErrorRate| {
+        stats.all.iter().find_map(|(service, counts)| {
+            let (usual, rate) = (rate_of(baseline.first()?.get(service)?), rate_of(counts));
+            let [from, to] = [usual, rate].map(|it| it.share() * 100.0);
+            // Traffic may have changed just before the drill.
+            let has_risen =
+                rate.exceeds(usual, 0.5) && rate.share() > rate_of(baseline.last()?.get(service)?).share() + 0.01;
+            has_risen.then(|| format!("{service}: {what} rose from {from:.0} % to {to:.0} %"))
+        })
     };
     let of_guard = guards
         .iter()
         .find_map(|guard| guard.find_doubt(baseline, stats, |_| true));
     of_guard
         .or_else(|| build_default_guard().find_doubt(baseline, stats, |service| has_default_guard(guards, service)))
-        .or_else(|| stats.all.iter().find_map(describe_rise))
+        .or_else(|| find_rise("4xx responses", RequestStats::client_error_rate))
+        .or_else(|| find_rise("redirects", RequestStats::redirect_rate))
 }
 
 /// The services that violated a guard or the default success rate. In the latter case the breach names no guard.

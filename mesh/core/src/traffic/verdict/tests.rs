@@ -324,3 +324,14 @@ fn likely_rise_of_client_errors_is_no_proof() {
         case.expect(&format!("{during} of 600"), expected);
     }
 }
+
+#[test]
+fn rise_of_redirects_prevents_a_proof() {
+    for (before, expected) in [(0, INCONCLUSIVE), (60, SUCCEEDED)] {
+        let mut case = Case::new();
+        case.before = build_counts(600, 0, "500");
+        case.before.redirects = before;
+        case.services[0].1.redirects = 60;
+        assert_eq!(case.judge().0, expected);
+    }
+}
