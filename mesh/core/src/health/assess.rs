@@ -85,13 +85,16 @@ impl<'a> ServiceAssessment<'a> {
         let unrouted = self.evidence.regions.get("").map(RegionEvidence::all_requests);
         let unrouted = unrouted.unwrap_or_default();
         let responsible = self.find_responsible_region(&unrouted, &findings);
+        let waits_at_home = self
+            .named_regions()
+            .any(|(name, region)| name == self.evidence.own_region && region.local.waiting.overdue > 0);
         for (name, region) in self.named_regions() {
             let mut stats = region.all_requests();
             if responsible == Some(name) {
                 stats.merge(&unrouted);
             }
             // A few trials can all be long polls, and those outlast the others in the window.
-            if name != self.evidence.own_region && !self.is_real_traffic(stats.slo_total(None)) {
+            if waits_at_home && name != self.evidence.own_region && !self.is_real_traffic(stats.slo_total(None)) {
                 stats.waiting.overdue = 0;
             }
             let found = findings.entry(name).or_default();

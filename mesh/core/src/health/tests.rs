@@ -110,6 +110,7 @@ fn each_fault_is_named_with_its_region_and_cause() {
             "failing, hanging in eu failover"),
         ("hang without an alternative", &[("eu", Served(100, 20)), ("eu", Waiting(800))], "failing, hanging in eu"),
         ("a region in use hangs", &[("eu", ALL), ("us", Waiting(300))], "failing, hanging in us"),
+        ("a region with a small share hangs", &[("eu", ALL), ("us", Waiting(4))], "degraded, hanging in us"),
         ("trials time out", &[("eu", ALL), ("us", Failed(4, "caller-left"))], "degraded, hanging in us"),
         ("errors-15, before the failover", &[("eu", Served(850, 20)), ("eu", Failed(150, "500"))], "failing, errors in eu"),
         ("errors-15", &[("eu", Reported(3, Diverted(Errors))), ("eu", Failed(2, "500")), ("us", REMOTE)], "degraded, errors in eu failover"),
