@@ -123,7 +123,7 @@ mod tests {
         }
     }
 
-    fn count_problems(runs: [DrillRun; 2], evacuated_percent: Option<u32>) -> usize {
+    fn count_problems(runs: [DrillRun; 2], evacuated_percent: Option<u8>) -> usize {
         let services = vec![pb::ServicePrediction {
             service: "pay.shop".into(),
             ..Default::default()
