@@ -259,11 +259,6 @@ impl ClientProxy {
                 self.eject(at, FailureKind::Errors, now);
             }
             AttemptOutcome::Shed => self.stats[at].load.record_latency(ticket.number, Duration::MAX),
-            AttemptOutcome::Abandoned if !ticket.is_connection => {
-                self.stats[at]
-                    .load
-                    .record_abandoned(ticket.number, now.saturating_sub(ticket.began));
-            }
             AttemptOutcome::InFlight => self.eject(at, FailureKind::Connect, now),
             _ => {}
         }

@@ -110,18 +110,14 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
                 .any(|it| it.is_in_region_of(endpoint))
     }
 
-    /// Picks an untried endpoint that is in use in the client's region, and responds.
+    /// Picks an untried endpoint that is in use in the client's region.
     fn pick_local(&self, key: Option<u64>, tried: &[Arc<E>]) -> Option<&Arc<E>> {
         let is_untried = |endpoint: &E| !tried.iter().any(|it| it.is_same_endpoint(endpoint));
         let mut local = self
             .tiers
             .iter()
             .filter(|tier| tier.is_local && tier.diverted.is_none() && !tier.is_evacuated);
-        local.find_map(|tier| {
-            tier.choose(key, |it| {
-                !it.is_ejected() && !it.load().has_timed_out() && is_untried(it)
-            })
-        })
+        local.find_map(|tier| tier.choose(key, |it| !it.is_ejected() && is_untried(it)))
     }
 
     /// Sets the hash key of this proxy's own workload. It stays on the endpoint that `previous` gave it, as long as

@@ -82,7 +82,7 @@ impl EndpointLoad {
         }
     }
 
-    /// Records that request `number` was given up without a response. It leaves no queue behind, so a hung endpoint would
+    /// Records that request `number` hit a timeout of its route. It leaves no queue behind, so a hung endpoint would
     /// otherwise look idle to a client that sends one request at a time.
     #[doc(hidden)]
     pub fn record_abandoned(&self, number: u64, waited: Duration) {
@@ -92,8 +92,8 @@ impl EndpointLoad {
         }
     }
 
-    /// Whether it has not responded since a request was given up.
-    pub(super) fn has_timed_out(&self) -> bool {
+    /// Whether it has not responded since a request timed out.
+    fn has_timed_out(&self) -> bool {
         self.has_timed_out.load(Relaxed)
     }
 

@@ -241,7 +241,7 @@ pub(crate) async fn send_attempt(
         ExchangeError::Upstream(error) => classify_stream_error(&error, reason(&format_error_chain(&error))),
     });
     let (head, body) = result.inspect_err(|error| {
-        if error.outcome() == AttemptOutcome::Abandoned {
+        if matches!(error, AttemptError::TimedOut(_) | AttemptError::PerTryTimeout(_)) {
             in_flight.record_abandoned(client.health().started.elapsed().saturating_sub(began));
         }
         SampledAttempt::finish(&mut sample, error.outcome());
