@@ -70,8 +70,10 @@ fn kind_up_makes_its_image_of_the_running_binary_outside_a_checkout() {
         build*) shift $(($# - 1)); test -s "$1/isthmus" && grep '^FROM debian:[a-z]*-slim' "$1/Dockerfile" ;;
     esac"#;
     let output = run_kind_with_stubs(script, &["up", "--clusters", "1", "--image", DEFAULT_IMAGE]);
+    // The stubs have no registry, so `up` cannot finish.
+    let text = stdout_text(&output);
     assert!(
-        exit_code(&output) == 0 && stdout_text(&output).contains("from this binary"),
+        text.contains("from this binary") && text.contains("isthmus is ready in eu"),
         "{output:?}"
     );
 }
@@ -105,7 +107,8 @@ fn kind_up_warns_of_inotify_limits_that_are_low_for_its_nodes() {
         let arguments: Vec<_> = ["up", "--clusters", "1"].into_iter().chain(flag).collect();
         let output = run_kind_with_stubs(script, &arguments);
         let count = stdout_text(&output).matches("run sudo sysctl fs.inotify.").count();
-        assert_eq!((exit_code(&output), count), (0, warnings), "{output:?}");
+        assert_eq!(count, warnings, "{output:?}");
+        assert!(stdout_text(&output).contains("isthmus is ready in eu"), "{output:?}");
     }
 }
 

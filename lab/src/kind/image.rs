@@ -155,10 +155,9 @@ pub(super) fn load_software_image(cluster: &KindCluster) -> CliResult {
 }
 
 pub(super) fn load_image(cluster: &KindCluster, image: &str) -> CliResult {
-    match cluster.kind("load docker-image").arg(image).run() {
-        Ok(_) => Ok(()),
-        Err(error) => Err(error.context(format!("cannot load image {image} into {cluster}"))),
-    }
+    let load = cluster.kind("load docker-image").arg(image);
+    let loaded = load.run_with_progress(|line| cluster.options.report(line));
+    loaded.map_err(|error| error.context(format!("cannot load image {image} into {cluster}")))
 }
 
 #[cfg(test)]
