@@ -47,7 +47,7 @@ EVENTS = {
 REASONS = {
     "part of every event": "dns doctor egress-gateway",
     "needs Kubernetes": "cni ingress-kubernetes kind-lab kubernetes kubernetes-backups kubernetes-roles pod-addresses",
-    "needs software that another suite has": "clustered-stores consul eureka https-proxy oidc rate-limit-service spiffe",
+    "needs another suite's software": "clustered-stores consul eureka https-proxy oidc rate-limit-service spiffe",
     "has a suite of its own": "gitops multiple-active public-dns single-writer switch-regions",
     "another suite runs its commands": "hide-tenants jwt-svids logs-and-traces network-policies nomad opa waf",
     "changes no running deployment": "README dashboard grafana install migrate run-an-application sizing",
