@@ -66,16 +66,14 @@ impl ForwardProxy {
 
     /// Parses the value of `setting`. The default scheme is `http`.
     pub fn parse(setting: &str, url: &str) -> Result<Self, DialError> {
-        let matcher = Matcher::builder().all(url).build();
-        match matcher.intercept(&Uri::from_static("https://any")) {
-            Some(proxy) if !url.starts_with("socks4") => Ok(Self(Arc::new(proxy))),
-            _ => Err(DialError::Connect {
-                target: format!("the proxy in {setting}"),
-                source: io::Error::other(
-                    "invalid URL; write http://HOST:PORT, https://HOST:PORT or socks5://HOST:PORT",
-                ),
-            }),
-        }
+        let proxy = parse_proxy_url(url).ok_or_else(|| DialError::Connect {
+            target: format!("the proxy in {setting}"),
+            source: io::Error::other(
+                "invalid URL; write http://HOST:PORT, https://HOST:PORT or socks5://HOST:PORT, and percent-encode \
+                 the user and password",
+            ),
+        })?;
+        Ok(Self(Arc::new(proxy)))
     }
 
     /// Opens a tunnel to the host and port of `to`. The proxy resolves the name.
@@ -86,7 +84,7 @@ impl ForwardProxy {
             Err(error) => Err(io::Error::other(error)),
         };
         tunnel.map(TokioIo::into_inner).map_err(|source| DialError::Connect {
-            target: format!("{target} through the proxy {}", self.0.uri()),
+            target: format!("{target} through the proxy {}", format_proxy_address(self.0.uri())),
             source,
         })
     }
@@ -156,17 +154,34 @@ fn is_socks(proxy: &Uri) -> bool {
     matches!(proxy.scheme_str(), Some("socks5" | "socks5h"))
 }
 
-async fn dial_proxy(proxy: Uri) -> io::Result<TokioIo<Stream>> {
-    let host = proxy.host().unwrap_or_default();
+/// Credentials end at the last `@`, as in kubectl. `Matcher` alone would take a part of them for the host.
+fn parse_proxy_url(url: &str) -> Option<Intercept> {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
+    let scheme = scheme.to_ascii_lowercase();
+    let (credentials, address) = rest.split_at(rest.rfind('@').unwrap_or(0));
+    if credentials.contains(['/', '?', '#']) || !matches!(scheme.as_str(), "http" | "https" | "socks5" | "socks5h") {
+        return None;
+    }
+
+    let url = format!("{scheme}://{}{address}", credentials.replace('@', "%40"));
+    let matcher = Matcher::builder().all(url.as_str()).build();
+    matcher.intercept(&Uri::from_static("https://any"))
+}
+
+fn format_proxy_address(proxy: &Uri) -> String {
     let port = match proxy.port_u16() {
-        None if is_socks(&proxy) => SOCKS_PORT,
-        _ => port_or_default(&proxy),
+        None if is_socks(proxy) => SOCKS_PORT,
+        _ => port_or_default(proxy),
     };
-    let stream = dial_tcp(&format!("{host}:{port}"), CONNECT_TIMEOUT).await;
+    format!("{}:{port}", proxy.host().unwrap_or_default())
+}
+
+async fn dial_proxy(proxy: Uri) -> io::Result<TokioIo<Stream>> {
+    let stream = dial_tcp(&format_proxy_address(&proxy), CONNECT_TIMEOUT).await;
     let mut stream: Stream = Box::new(stream.map_err(io::Error::other)?);
     if is_https(&proxy) {
         let tls = system_tls_config().ok_or_else(|| io::Error::other("no system CA certificates found"))?;
-        stream = start_tls(stream, tls, host).await?;
+        stream = start_tls(stream, tls, proxy.host().unwrap_or_default()).await?;
     }
     Ok(TokioIo::new(stream))
 }
@@ -243,11 +258,32 @@ mod tests {
         for url in [
             "ftp://ann:secret@proxy",
             "socks4://proxy",
+            "http://ann:1/secret@proxy",
+            "http://secret?@proxy",
+            "http://secret#@proxy",
+            "ann:secret://a@proxy",
             "http://ann:top secret@proxy",
         ] {
             let error = ForwardProxy::parse("proxy-url", url).map(drop).unwrap_err();
             let text = format_error_chain(&error);
             assert!(text.contains("proxy-url") && !text.contains("secret"), "{text}");
+        }
+    }
+
+    #[test]
+    fn credentials_end_at_the_last_at_sign_and_stay_out_of_the_address() {
+        for (url, credentials, address) in [
+            (
+                "socks5://ann@corp.test:a@b%2F@proxy",
+                Some(("ann@corp.test", "a@b/")),
+                "proxy:1080",
+            ),
+            ("proxy:3128/", None, "proxy:3128"),
+            ("http://ann:secret", None, "ann:80"),
+        ] {
+            let proxy = parse_proxy_url(url).unwrap();
+            assert_eq!(proxy.raw_auth(), credentials);
+            assert_eq!(format_proxy_address(proxy.uri()), address);
         }
     }
 }
