@@ -31,13 +31,22 @@ pub async fn connect_api_server() -> kube::Result<Client> {
 /// Creates a client for a kubeconfig context, by default the current one.
 #[doc(hidden)]
 pub async fn connect_context(context: Option<&str>) -> kube::Result<Client> {
-    let kubeconfig = Kubeconfig::read()?;
+    let mut kubeconfig = Kubeconfig::read()?;
     let proxy_url = find_proxy_url(&kubeconfig, context);
     let options = KubeConfigOptions {
         context: context.map(str::to_owned),
         ..KubeConfigOptions::default()
     };
-    let config = Config::from_custom_kubeconfig(kubeconfig, &options).await?;
+
+    // Without a `proxy-url`, `kube` parses `HTTPS_PROXY` by its own rules. Nothing dials this placeholder.
+    for cluster in kubeconfig.clusters.iter_mut().filter_map(|it| it.cluster.as_mut()) {
+        cluster.proxy_url = Some("http://unused.invalid".to_owned());
+    }
+    let mut config = Config::from_custom_kubeconfig(kubeconfig, &options).await?;
+    // A credential plugin can ask for the cluster's settings.
+    if let Some(cluster) = config.auth_info.exec.as_mut().and_then(|it| it.cluster.as_mut()) {
+        cluster.proxy_url.clone_from(&proxy_url);
+    }
 
     let proxy = match proxy_url {
         Some(url) => ForwardProxy::parse("proxy-url", &url).map(Some),

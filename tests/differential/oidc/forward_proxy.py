@@ -32,6 +32,9 @@ def list_cases(server: Imitation, proxy: str) -> list[Case]:
         ({"HTTPS_PROXY": down, "NO_PROXY": "*"}, {"server": loopback, "proxy-url": proxy}, "proxy"),
         ({"HTTPS_PROXY": proxy}, {"tls-server-name": "other.test"}, ""),
         ({"HTTPS_PROXY": proxy.replace("ann", "bob")}, {}, ""),
+        ({"HTTPS_PROXY": proxy.replace("ann", "ann@corp.test").replace("%2D", "-")}, {}, ""),
+        ({"HTTPS_PROXY": proxy.removeprefix("http://") + "/"}, {}, "proxy"),
+        ({"HTTPS_PROXY": "not a URL", "NO_PROXY": "*"}, {}, "direct"),
         ({"HTTPS_PROXY": down}, {}, ""),
     ]
 
