@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{Request, header};
+use http::{Request, StatusCode, header};
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
@@ -44,15 +44,25 @@ impl OidcClient {
         serde_json::from_slice(&body).map_err(|_| format!("{url} did not return JSON"))
     }
 
-    /// Returns the response whatever its status, because OAuth reports errors in the body.
+    /// Also returns a rejection, because OAuth explains it in the body. An outage or a rate limit is an error.
     pub async fn post_form(&self, url: &str, form: String) -> Result<Value, String> {
         let request = Request::post(url).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
         let request = request.header(header::ACCEPT, "application/json").body(form);
         let request = request.map_err(|error| format!("{url}: {error}"))?;
         let response = Box::pin(fetch::send_request(request, self.timeout, self.tls.clone())).await;
         let (status, body) = response.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
-        serde_json::from_slice(&body).map_err(|_| format!("{url} returned {status} without JSON"))
+        read_form_response(url, status, &body)
     }
+}
+
+fn read_form_response(url: &str, status: StatusCode, body: &[u8]) -> Result<Value, String> {
+    let response: Value = serde_json::from_slice(body).map_err(|_| format!("{url} returned {status} without JSON"))?;
+    let is_transient = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+    if is_transient && response["error"] != "slow_down" {
+        let reason = response["error"].as_str().unwrap_or("no reason given");
+        return Err(format!("{url} returned {status}: {reason}"));
+    }
+    Ok(response)
 }
 
 fn read_endpoint(document: &Value, issuer: &str, endpoint: &str) -> Result<String, String> {
@@ -81,5 +91,19 @@ mod tests {
         );
         assert!(read_endpoint(&document, "https://a.test/", "good").is_err());
         assert!(read_endpoint(&document, "https://a.test", "plain").is_err());
+    }
+
+    #[test]
+    fn outage_is_an_error_even_with_a_json_body() {
+        for (status, error, is_error) in [
+            (503, "server_error", true),
+            (429, "rate_limited", true),
+            (429, "slow_down", false),
+            (400, "access_denied", false),
+        ] {
+            let body = serde_json::json!({"error": error}).to_string();
+            let response = read_form_response("a", StatusCode::from_u16(status).unwrap(), body.as_bytes());
+            assert_eq!(response.is_err(), is_error, "{status} {error}");
+        }
     }
 }

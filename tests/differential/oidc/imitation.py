@@ -95,7 +95,7 @@ class Imitation(ThreadingHTTPServer):
         time.sleep(self.quirks.token_seconds)
         if self.quirks.failing_polls:
             self.quirks.failing_polls -= 1
-            return 502, "Bad Gateway"
+            return 503, {"error": "temporarily_unavailable"}
         if form.get("client_secret") != self.quirks.client_secret:
             return 401, {"error": "invalid_client"}
         if ("code_verifier" in form) != ("code_challenge" in self.started):
