@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use mesh::{
     identity::{ALPN_NONE, BootstrapTrust, BundleError, ExpectedPeer, TrustBundle, TrustDomain},
     limits,
-    model::Timestamp,
+    model::{REGION_ROOTS_MAX, Timestamp},
     net::{fetch::fetch_document_with_tls, roots::client_config_builder_for},
     ops::format_error_chain,
 };
@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use crate::{
     identity::authority::parse_validity_period,
     node::{context::NodeContext, environment::delayed_interval},
-    store::catalog::{BundleEndpoint, CatalogCommand, TrustDomainRecord},
+    store::catalog::{BundleEndpoint, CatalogCommand, MANY_ROOTS_LEVEL, TrustDomainRecord},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,10 +93,20 @@ pub(crate) async fn fetch_bundle(
     let bundle = bundle.and_then(|bundle| remove_expired_roots(&bundle, context.now()));
     let bundle = bundle.map_err(|error| format_error_chain(&error))?;
     let (sequence, roots) = (bundle.sequence(), bundle.anchors().len());
-    // A bundle that proxies cannot decode would stop all their updates.
-    limits::FOREIGN_ROOTS.check(roots).map_err(|error| error.to_string())?;
+    check_root_count(roots, context.replica.state().level())?;
     info!(trust_domain = %name, url = %endpoint.url, sequence, roots, "foreign bundle fetched");
     Ok(bundle)
+}
+
+fn check_root_count(roots: usize, level: u32) -> Result<(), String> {
+    // A bundle that proxies cannot decode would stop all their updates.
+    limits::FOREIGN_ROOTS.check(roots).map_err(|error| error.to_string())?;
+    if roots > REGION_ROOTS_MAX && level < MANY_ROOTS_LEVEL {
+        return Err(format!(
+            "the bundle has {roots} roots; upgrade all registry nodes to use more than {REGION_ROOTS_MAX}"
+        ));
+    }
+    Ok(())
 }
 
 /// Path validation ignores an anchor's expiry, and SPIRE publishes expired roots for another day.
@@ -136,5 +146,12 @@ mod tests {
             remove_expired_roots(&fetched, mesh::runtime::clock::wall()).unwrap(),
             expected
         );
+    }
+
+    #[test]
+    fn roots_that_the_feature_level_cannot_store_are_a_fetch_error() {
+        for (roots, level, is_ok) in [(16, 12, true), (17, 12, false), (256, 13, true), (257, 13, false)] {
+            assert_eq!(check_root_count(roots, level).is_ok(), is_ok, "{roots} at {level}");
+        }
     }
 }

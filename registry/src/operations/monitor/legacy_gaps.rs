@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh::{
-    model::{Namespace, RegionId, ResourceKey, Tenant, View},
+    identity::TrustBundle,
+    model::{Namespace, REGION_ROOTS_MAX, RegionId, ResourceKey, Tenant, View},
     rules::{ParsedObject, Spec, access::is_root_namespace},
 };
 use proto::admin::v1 as pb;
@@ -17,6 +18,7 @@ use crate::{
         legacy::{
             ClientVersion,
             objects::{LegacyObjectRewrite, rewrite_for_0_2},
+            roots::has_root_limit,
             updates::{TENANT_NAMESPACES_MAX, exceeds_legacy_limits},
         },
     },
@@ -61,6 +63,9 @@ pub(crate) fn list_enforcement_gaps(context: &NodeContext) -> Vec<pb::Enforcemen
         if let Some(hold) = id.and_then(|id| state.workload(&id)) {
             gaps.extend(finder.proxy_gaps(&hold.lease, ClientVersion::detect(&subscriber.version, false)));
         }
+        let domains = state.foreign_domains().map(|it| &it.domain.bundle);
+        let roots = describe_root_gap(&subscriber.name, &subscriber.version, domains);
+        gaps.extend(build_enforcement_gaps(&subscriber.name, [(roots, false)]));
     }
     for peer in state.peers().map(|peer| &peer.record.region) {
         let version = context.federation.status(peer).version;
@@ -68,6 +73,16 @@ pub(crate) fn list_enforcement_gaps(context: &NodeContext) -> Vec<pb::Enforcemen
     }
     gaps.extend(list_guardrail_gaps(context, &view));
     gaps
+}
+
+/// Older proxies reject the callers whose foreign root they do not get.
+fn describe_root_gap<'a>(name: &str, version: &str, bundles: impl Iterator<Item = &'a TrustBundle>) -> Option<String> {
+    if !name.contains("proxy/") || !has_root_limit(version) {
+        return None;
+    }
+    let truncated = bundles.filter(|it| it.anchors().len() > REGION_ROOTS_MAX);
+    let names = summarize_names(truncated.map(|it| it.trust_domain().to_string()))?;
+    Some(format!("trusts only the first {REGION_ROOTS_MAX} roots of {names}"))
 }
 
 /// Older proxies read a guardrail as an ordinary policy: namespaces can override it, and a DENY has no exceptions.
@@ -303,7 +318,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::store::catalog::testing::parse_region;
+    use crate::{identity::authority::external::testing::CompanyCa, store::catalog::testing::parse_region};
 
     #[test]
     fn fallback_warning_names_only_older_proxies() {
@@ -350,5 +365,24 @@ mod tests {
         let releases = [ClientVersion::V0_1, ClientVersion::V0_2, ClientVersion::Current];
         let missed = releases.map(|release| UnsupportedObjects::new(&view, release).failover.len());
         assert_eq!(missed, [1, 1, 0]);
+    }
+
+    #[test]
+    fn older_proxy_that_misses_foreign_roots_is_reported() {
+        for (name, version, count, expected) in [
+            (
+                "proxy/a",
+                "0.4.0",
+                17,
+                Some("trusts only the first 16 roots of spire.test"),
+            ),
+            ("proxy/a", "0.4.0", 16, None),
+            ("proxy/a", "0.5.0", 17, None),
+            ("gateway/a", "0.4.0", 17, None),
+        ] {
+            let roots = vec![CompanyCa::root(|_| ()).der; count];
+            let bundles = [TrustBundle::new("spire.test".parse().unwrap(), parse_region("eu"), 1, roots).unwrap()];
+            assert_eq!(describe_root_gap(name, version, bundles.iter()).as_deref(), expected);
+        }
     }
 }

@@ -67,7 +67,7 @@ pub(crate) const HELD_LEASE_LEVEL: u32 = 13;
 /// A service with a fallback outlasts its endpoints.
 pub(super) const FALLBACK_LEVEL: u32 = 13;
 /// Foreign trust domains with over 16 roots, which an older node would send to proxies that cannot decode them.
-const MANY_ROOTS_LEVEL: u32 = 13;
+pub(crate) const MANY_ROOTS_LEVEL: u32 = 13;
 /// Apply sets, whose inventories an older node would send to proxies.
 pub(crate) const APPLY_SETS_LEVEL: u32 = 13;
 
