@@ -12,7 +12,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     report::{gateway_target, planned_percent},
-    validate::{shorten_reason, validate_drill},
+    validate::{normalize_drill, validate_drill},
 };
 use crate::{
     error::RegistryApiError,
@@ -24,14 +24,14 @@ use crate::{
 /// Maximum number of services listed in an error.
 const NAMED_MAX: usize = 20;
 
-/// Runs every check that precedes a drill, and shortens its reason. Returns the prediction for an evacuation, and
+/// Normalizes a drill and runs every check that precedes it. Returns the prediction for an evacuation, and
 /// for a fault whose target a rule keeps from failing over.
 pub(crate) async fn check_drill(
     context: &NodeContext,
     state: &CatalogState,
     spec: &mut pb::DrillSpec,
 ) -> ApiResult<Option<pb::Prediction>> {
-    spec.reason = shorten_reason(&spec.reason);
+    normalize_drill(spec);
     validate_drill(state, spec, context.now())?;
     if let Some(evacuation) = &spec.evacuate {
         let request = pb::WhatIfRequest {

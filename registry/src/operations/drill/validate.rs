@@ -1,7 +1,7 @@
 //! Checks a drill's fields against their ranges and the catalog. Deterministic, no I/O.
 
 use mesh::{
-    model::{Endpoint, GatewayId, RegionId, ServiceName, Timestamp, WireError},
+    model::{Endpoint, GatewayId, RegionId, ServiceName, Timestamp, WireError, Zone},
     rules::drill::{DELAY_MAX, FAULT_STATUSES, LENGTH_MAX, STEPS_MAX, drill_length},
 };
 use proto::admin::v1 as pb;
@@ -18,6 +18,14 @@ const REASON_CHARS_MAX: usize = 200;
 
 pub(super) fn shorten_reason(reason: &str) -> String {
     reason.chars().take(REASON_CHARS_MAX).collect()
+}
+
+/// Shortens the reason, and gives the zone the name that its endpoints have.
+pub(super) fn normalize_drill(spec: &mut pb::DrillSpec) {
+    spec.reason = shorten_reason(&spec.reason);
+    if let Some(scope) = spec.evacuate.as_mut().and_then(|it| it.scope.as_mut()) {
+        scope.zone = Zone::normalize(&scope.zone);
+    }
 }
 
 fn require(holds: bool, field: &'static str, problem: impl ToString) -> ApiResult<()> {

@@ -3,7 +3,7 @@
 use mesh::{codes::VerdictCause, route::what_if::list_pinned};
 
 use super::{
-    super::{admit::find_lost_services, evacuation::end_all_drills, find_unknown_target},
+    super::{admit::find_lost_services, evacuation::end_all_drills, find_unknown_target, validate::normalize_drill},
     *,
 };
 
@@ -19,6 +19,16 @@ fn build_prediction(service: &str, cause: &str, region: &str, blocks: bool) -> p
         }],
         ..pb::ServicePrediction::default()
     }
+}
+
+#[test]
+fn zone_from_the_api_is_normalized_like_one_from_a_file() {
+    let expected = parse_drill_spec(&json!({"region": "eu", "zone": "US-ASHBURN-AD-1"})).unwrap();
+    let mut spec = expected.clone();
+    spec.evacuate.as_mut().unwrap().scope.as_mut().unwrap().zone = "US-ASHBURN-AD-1".to_owned();
+    assert_ne!(spec, expected);
+    normalize_drill(&mut spec);
+    assert_eq!(spec, expected);
 }
 
 #[test]
