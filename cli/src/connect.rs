@@ -12,6 +12,7 @@ use tonic::{Code, Response, Status};
 use crate::{
     args::GlobalOptions,
     failure::{CliError, CliResult, OrFail},
+    render::print_stderr,
 };
 
 pub(crate) use admin_client::{BUNDLE_FILE, RegistryAdminClient, load_credentials, rpc};
@@ -59,16 +60,21 @@ pub(crate) fn find_registry_addresses(given: &[String], dir: &Path) -> CliResult
     } else {
         given.to_vec()
     };
+    let mut usable = addresses.clone();
+    usable.retain(|address| check_host_port(address).is_ok());
     for address in &addresses {
         if let Err(error) = check_host_port(address) {
             let text = format!("registry address {address:?} {error}; write for example {DEFAULT_ADDRESS}");
-            return Err(CliError::usage(text));
+            if usable.is_empty() {
+                return Err(CliError::usage(text));
+            }
+            print_stderr(&format!("warning: {text}"));
         }
     }
     if addresses.is_empty() {
         return Ok(vec![DEFAULT_ADDRESS.to_owned()]);
     }
-    Ok(addresses)
+    Ok(usable)
 }
 
 /// Returns the cached registry node addresses that are not in `first`. Empty if the operator gave addresses explicitly.
@@ -131,5 +137,11 @@ mod tests {
             text.contains("/nowhere/at/all") && text.contains("--credentials"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn malformed_address_beside_a_usable_one_is_skipped() {
+        let given = ["https://a:1", "b:1"].map(str::to_owned);
+        assert_eq!(find_registry_addresses(&given, Path::new("/nowhere")).unwrap(), ["b:1"]);
     }
 }

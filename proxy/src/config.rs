@@ -363,7 +363,7 @@ mod tests {
     fn all_config_errors_are_reported_together() {
         let text = r#"
             region = "EU"
-            registry = ["no-port", "ok:1"]
+            registry = ["no-port"]
             data_dir = "/tmp/x"
             cluster_id = "eu-1"
             [workload]

@@ -58,7 +58,12 @@ impl From<Vec<String>> for RegistryNodes {
 impl RegistryNodes {
     /// Combines the configured addresses with those saved in `file`. Blocking.
     #[must_use]
-    pub fn persisted_in(file: PathBuf, configured: Vec<String>) -> Self {
+    pub fn persisted_in(file: PathBuf, mut configured: Vec<String>) -> Self {
+        configured.retain(|address| {
+            check_host_port(address)
+                .inspect_err(|error| warn!(?address, %error, "ignoring a registry address"))
+                .is_ok()
+        });
         let discovered = load_node_addresses(&file).unwrap_or_else(|error| {
             warn!(%error, file = %file.display(), "cannot read the saved registry node addresses; using configured ones");
             Vec::new()
@@ -196,5 +201,12 @@ mod tests {
             ["r1:15012"],
             "damaged"
         );
+    }
+
+    #[test]
+    fn malformed_address_is_not_dialed() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = RegistryNodes::persisted_in(dir.path().join("nodes"), to_address_list(&["https://a:1", "b:1"]));
+        assert_eq!(nodes.all_addresses(), ["b:1"]);
     }
 }

@@ -271,12 +271,14 @@ impl ConfigSection {
         }
     }
 
-    /// Reads the required key `registry`: the addresses of the region's registry nodes.
+    /// Reads the required key `registry`: the addresses of the region's registry nodes. One usable address is enough.
     #[doc(hidden)]
     pub fn registry_addresses(&self) -> Option<Vec<String>> {
         let addresses: Vec<String> = self.required("registry")?;
-        for (at, address) in addresses.iter().enumerate() {
-            self.check_host_port(&format!("registry[{at}]"), address);
+        if addresses.iter().all(|address| check_host_port(address).is_err()) {
+            for (at, address) in addresses.iter().enumerate() {
+                self.check_host_port(&format!("registry[{at}]"), address);
+            }
         }
         if addresses.is_empty() {
             self.add_error("registry", "is empty; list at least one node of the region's registry");
@@ -433,5 +435,18 @@ mod tests {
         assert_eq!(file.optional::<String>("zone").as_deref(), Some("a"));
         assert_eq!(file.optional::<PathBuf>("data_dir"), None);
         assert_eq!(file.finish(), Err(ConfigErrors(vec![format!("data_dir: {NOT_UTF8}")])));
+    }
+
+    #[test]
+    fn registry_list_needs_one_usable_address() {
+        for (list, is_ok) in [
+            ("'https://a:1', 'b:1'", true),
+            ("'https://a:1', 'b'", false),
+            ("", false),
+        ] {
+            let file = ConfigSection::parse(&format!("registry = [{list}]")).unwrap();
+            assert!(file.registry_addresses().is_some());
+            assert_eq!(file.finish().is_ok(), is_ok, "{list}");
+        }
     }
 }

@@ -67,7 +67,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "cli/src",
-        "args help hint kubeconfig machine memory platform yaml connect regions render kubectl \
+        "args help hint kubeconfig machine memory platform yaml render connect regions kubectl \
          daemon cmd dashboard local demo",
     ),
 ];
