@@ -1,4 +1,4 @@
-# The image that `isthmus kind up` makes of the running binary. It has the user and paths of deploy/docker/Dockerfile, and needs no BuildKit.
+# The image that `isthmus kind up` makes of the running binary. It has the user and paths of deploy/docker/Dockerfile.
 FROM debian:__RELEASE__-slim
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates nftables \

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    path::Path,
     process::{Command, Output},
 };
 
@@ -13,14 +12,11 @@ const DEFAULT_IMAGE: &str = concat!("isthmus:", env!("CARGO_PKG_VERSION"));
 /// Runs `isthmus kind` outside a checkout with stubbed tools: Docker has the image `shop:1`, kind has two clusters, and
 /// `kubectl` is the given script.
 fn run_kind_with_stubs(kubectl: &str, arguments: &[&str]) -> Output {
-    run_kind_in(tempfile::tempdir().unwrap().path(), kubectl, arguments)
-}
-
-fn run_kind_in(dir: &Path, kubectl: &str, arguments: &[&str]) -> Output {
+    let dir = tempfile::tempdir().unwrap();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/kind/stubs:/usr/bin:/bin");
     let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
     command
-        .current_dir(dir)
+        .current_dir(dir.path())
         .env("PATH", path)
         .env("KUBECTL_SCRIPT", kubectl)
         .env("KUBECONFIG", "/dev/null")
@@ -79,24 +75,32 @@ fn kind_up_makes_its_image_of_the_running_binary_outside_a_checkout() {
 }
 
 #[test]
-fn kind_up_names_another_architecture_and_missing_buildkit_before_it_creates_a_cluster() {
+fn kind_up_names_another_architecture_before_it_creates_a_cluster() {
     let script = r#"case "$*" in
         *Server.Arch*) echo linux/s390x ;;
         *inspect*) echo linux/arm64 ;;
-        "build --help") exit 1 ;;
     esac"#;
-    let (outside, checkout) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")));
-    for (dir, image, exit, text) in [
-        (outside.path(), "shop:1", 1, "with --platform linux/s390x"),
-        (outside.path(), DEFAULT_IMAGE, 3, "but docker runs linux/s390x"),
-        (checkout, DEFAULT_IMAGE, 1, "needs BuildKit; install it"),
+    for (image, exit, text) in [
+        ("shop:1", 1, "with --platform linux/s390x"),
+        (DEFAULT_IMAGE, 3, "but docker runs linux/s390x"),
     ] {
-        let output = run_kind_in(dir, script, &["up", "--image", image]);
+        let output = run_kind_with_stubs(script, &["up", "--image", image]);
         assert!(
             exit_code(&output) == exit && stderr_text(&output).contains(text),
             "{output:?}"
         );
         assert!(!stdout_text(&output).contains("creating"), "{output:?}");
+    }
+}
+
+#[test]
+fn kind_up_warns_of_a_default_image_of_another_binary() {
+    for (labeled, warns) in [("7f3a9c", false), ("", true)] {
+        let script = format!(r#"case "$*" in images*label=*) printf '{labeled}' ;; images*) echo 7f3a9c ;; esac"#);
+        let output = run_kind_with_stubs(&script, &["up", "--clusters", "1", "--image", DEFAULT_IMAGE]);
+        let text = stdout_text(&output);
+        assert!(text.contains("using the existing image"), "{output:?}");
+        assert_eq!(text.contains("run docker rmi"), warns, "{output:?}");
     }
 }
 

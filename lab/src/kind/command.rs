@@ -62,11 +62,6 @@ impl ToolCommand {
         self
     }
 
-    pub(super) fn env(mut self, name: &str, value: &str) -> Self {
-        self.command.env(name, value);
-        self
-    }
-
     /// Sets the text of standard input.
     pub(super) fn input(mut self, text: impl Into<String>) -> Self {
         self.input = Some(text.into());

@@ -4,7 +4,7 @@ use std::{
     env,
     fs::{self, File, Permissions},
     io::Read,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{MetadataExt, PermissionsExt},
     path::Path,
     process,
     time::Duration,
@@ -67,7 +67,7 @@ pub(super) fn ensure_isthmus_image(options: &KindOptions) -> CliResult {
     let image = &options.image;
     if has_image(image)? {
         options.report(&format!("using the existing image {image}"));
-        return Ok(());
+        return warn_of_stale_image(options);
     }
     let Err(obstacle) = build_from_binary(options) else {
         return Ok(());
@@ -80,6 +80,31 @@ pub(super) fn ensure_isthmus_image(options: &KindOptions) -> CliResult {
     })?;
     options.report(&format!("cannot reuse this binary: {obstacle}"));
     build_from_source(options, checkout)
+}
+
+/// Only warns, because the user may have built the image, and existing clusters would keep running it anyway.
+fn warn_of_stale_image(options: &KindOptions) -> CliResult {
+    if options.image != DEFAULT_IMAGE {
+        return Ok(());
+    }
+    let filter = format!("label={}", read_binary_label(&options.executable)?);
+    if docker("images --quiet --filter")
+        .arg(filter)
+        .arg(DEFAULT_IMAGE)
+        .run()?
+        .is_empty()
+    {
+        options.report(&format!(
+"warning: it was not made of this binary; to remake it, run docker rmi {DEFAULT_IMAGE} and isthmus kind down"
+));
+    }
+    Ok(())
+}
+
+/// An image label that changes whenever the binary is rebuilt.
+fn read_binary_label(executable: &Path) -> CliResult<String> {
+    let file = fs::metadata(executable).or_fail_with(format!("cannot read {}", executable.display()))?;
+    Ok(format!("dev.isthmus.binary={}-{}", file.len(), file.mtime()))
 }
 
 fn build_from_binary(options: &KindOptions) -> CliResult {
@@ -95,6 +120,7 @@ fn build_from_binary(options: &KindOptions) -> CliResult {
     fs::create_dir(&context).or_fail_with(format!("cannot create {}", context.display()))?;
     let built = write_build_context(&options.executable, &context).and_then(|()| {
         let build = start_build(options, DEFAULT_IMAGE, "this binary").arg("--quiet");
+        let build = build.arg("--label").arg(read_binary_label(&options.executable)?);
         build.arg(&context).run_with_progress(|line| options.report(line))
     });
     // A leftover directory does not affect the image.
@@ -127,18 +153,11 @@ fn choose_debian_release(binary: &[u8]) -> &'static str {
 }
 
 fn build_from_source(options: &KindOptions, checkout: &Path) -> CliResult {
-    // Docker before version 23 includes BuildKit, but uses it only on request. Later versions need a plugin.
-    let with_buildkit = |command: ToolCommand| command.env("DOCKER_BUILDKIT", "1");
-    if with_buildkit(docker("build --help")).run().is_err() {
-        return Err(CliError::failed(
-            "building the image from source needs BuildKit; install it from https://docs.docker.com/go/buildx/",
-        ));
-    }
-    let build = with_buildkit(start_build(
+    let build = start_build(
         options,
         &options.image,
         "source, which takes as long as a release build",
-    ));
+    );
     let build = build.arg("--file").arg(checkout.join("deploy/docker/Dockerfile"));
     build.arg(checkout).run_with_progress(|line| options.report(line))
 }
