@@ -24,8 +24,10 @@ pub(super) async fn check_platform(client: &Client) -> CheckResult {
                 "by default, OpenShift rejects the user IDs of Isthmus's pods",
                 format_openshift_fix("nonroot-v2", NAMESPACE),
             ),
+            // Standard clusters have this group too.
             "auto.gke.io" => (
-                "in Autopilot mode, GKE rejects the CNI plugin, and by default also the sidecar's init container",
+                "if this GKE cluster uses Autopilot, it rejects the CNI plugin, and by default also the sidecar's init \
+                 container; a Standard cluster needs no change",
                 AUTOPILOT_FIX.to_owned(),
             ),
             _ => return None,

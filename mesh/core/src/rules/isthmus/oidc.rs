@@ -28,7 +28,8 @@ const SHARED_ISSUERS: [(&str, &str); 4] = [
     ),
     (
         "https://app.terraform.io",
-        "terraform_organization_id terraform_organization_name terraform_project_id terraform_workspace_id sub",
+        "terraform_organization_id terraform_organization_name terraform_project_id terraform_workspace_id \
+         terraform_full_workspace sub",
     ),
     (
         "https://accounts.google.com",
@@ -313,6 +314,7 @@ mod tests {
             ("token.actions.githubusercontent.com/acme", "environment", false),
             (google, "google.compute_engine.instance_name", true),
             (google, "google.compute_engine.project_id", false),
+            ("app.terraform.io", "terraform_full_workspace", false),
         ] {
             let require = |name: &str| RequiredClaim {
                 claim: name.split('.').map(str::to_owned).collect(),
