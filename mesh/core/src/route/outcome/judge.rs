@@ -241,14 +241,7 @@ impl Judge<'_> {
             let silences = || silences.get_or_init(|| Silences::new(window, self));
             let due = since + usual.map_or(Duration::ZERO, |usual| usual.typical);
             if may_be_lost && self.is_stalled(sample, usual, silences()) {
-                // Among the successes just before it, a silence of the whole tier would look like a rare loss.
-                let was_silent = sample.outcome == AttemptOutcome::Abandoned && self.tier_responded <= since;
-                let lost_at = if was_silent && !self.is_on_trial {
-                    sample.updated
-                } else {
-                    due
-                };
-                count(self.now.saturating_sub(lost_at), |it| &mut it.stalled);
+                count(self.now.saturating_sub(due), |it| &mut it.stalled);
                 stalled.push(sample);
             } else if sample.outcome == AttemptOutcome::InFlight && self.now > due && !wait.is_zero() {
                 overdue.push((sample, due));

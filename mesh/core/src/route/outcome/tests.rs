@@ -114,17 +114,6 @@ fn simulate(
     timeout_ms: u64,
     respond: impl Fn(SimRequest) -> SimResponse,
 ) -> SimRun {
-    simulate_with_concurrency(seed, (rate, usize::MAX), seconds, timeout_ms, respond)
-}
-
-/// The client sends nothing while `concurrency` of its requests are in flight.
-fn simulate_with_concurrency(
-    seed: u64,
-    (rate, concurrency): (f64, usize),
-    seconds: u64,
-    timeout_ms: u64,
-    respond: impl Fn(SimRequest) -> SimResponse,
-) -> SimRun {
     let (mut random, mut controller, mut run) = (
         fastrand::Rng::with_seed(seed),
         OutcomeController::default(),
@@ -137,8 +126,7 @@ fn simulate_with_concurrency(
             windows[request.tier][request.endpoint].finish(id, outcome, Duration::from_millis(due));
         }
         let now = Duration::from_millis(ms);
-        let is_blocked = pending.len() >= concurrency;
-        let mut next_tier = (random.f64() < rate / 100.0 && !is_blocked).then(|| pick_tier(&controller, &mut random));
+        let mut next_tier = (random.f64() < rate / 100.0).then(|| pick_tier(&controller, &mut random));
         while let Some(tier) = next_tier {
             let endpoint = random.usize(..ENDPOINTS);
             let request = SimRequest {
@@ -171,7 +159,6 @@ fn simulate_with_concurrency(
                     controller.observe(&endpoint_id(tier, at), window, now);
                 }
             }
-            let rate = if is_blocked { 1e3 / timeout_ms as f64 } else { rate };
             let events = controller.decide(&EndpointHistories::default(), rate, &RampConfig::default(), now);
             run.events.extend(events.into_iter().map(|event| (ms, event)));
         }

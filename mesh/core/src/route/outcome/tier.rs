@@ -135,8 +135,6 @@ pub(super) struct TierState {
     slow_since: Option<MonotonicTime>,
     /// When its latest outage was noticed, in which it lost nearly everything.
     down_since: Option<MonotonicTime>,
-    /// The first success after that.
-    pub(super) recovered_at: Option<MonotonicTime>,
     /// Its problem has been compared with the alternatives, and keeps its traffic.
     pub(super) has_no_alternative: bool,
     diversion: Option<Diversion>,
@@ -158,12 +156,6 @@ impl TierState {
 
     /// Takes the estimate from the tier's own outcomes, and notes when a problem begins or ends.
     pub(super) fn set_estimate(&mut self, estimate: TierEstimate, now: MonotonicTime) {
-        if self
-            .down_since
-            .is_some_and(|since| self.responded_at > since && self.recovered_at < Some(since))
-        {
-            self.recovered_at = Some(self.responded_at);
-        }
         self.estimate = estimate;
         let track = |since: Option<MonotonicTime>, probability: f64| match since {
             Some(_) => since.filter(|_| probability > RESTORE_PROBABILITY),

@@ -120,18 +120,13 @@ impl OutcomeController {
         };
         let first_sound = self.tiers.iter().position(is_sound).unwrap_or(usize::MAX);
         let is_quiet = rate < QUIET_RATE && !self.is_pooled;
-        let recovered_at = self.tiers.iter().filter_map(|(_, state)| state.recovered_at).max();
         let estimate = |at: usize, state: &TierState, cause: Option<&CommonCause>| {
             let since = state
                 .diverted_since()
                 .or(state.failing_since.filter(|_| is_quiet))
                 .filter(|_| at <= first_sound);
-            // Tiers that fail together tend to recover together, so the end of another's outage restarts the early probes.
-            let restart = recovered_at.filter(|it| since.is_some_and(|since| since.max(state.responded_at) < *it));
             let change_rate = |age| {
-                let diverted = [restart, since]
-                    .into_iter()
-                    .find_map(|since| now.checked_sub(since? + age));
+                let diverted = since.and_then(|since| now.checked_sub(since + age));
                 let early = diverted.map_or(0.0, |age| expect_recovery(age.as_secs_f64(), rate));
                 (rate * CHANGES_PER_REQUEST).max(CHANGES_PER_SECOND_MIN) + search + early
             };

@@ -251,18 +251,6 @@ fn client_with_little_traffic_fails_over() {
 }
 
 #[test]
-fn sequential_client_leaves_a_hung_tier_after_a_few_timeouts() {
-    for seed in 0..SEEDS {
-        let run = simulate_with_concurrency(seed, (100.0, 1), 20, 4_000, |request| match request.ms {
-            3_001.. if request.tier == 0 => HANG,
-            _ => FAST,
-        });
-        let mut during = run.requests.iter().filter(|(it, _)| it.ms > 3_000).take(4);
-        assert!(during.any(|(it, _)| it.tier > 0), "seed {seed}");
-    }
-}
-
-#[test]
 fn single_bad_endpoint_is_an_outlier() {
     let services: [fn(SimRequest) -> SimResponse; 2] = [|_| HANG, |request| with_errors(0.3, request)];
     for broken in services {
@@ -364,21 +352,6 @@ fn quiet_client_returns_soon_after_its_first_good_probe() {
             run.events
         );
     }
-}
-
-#[test]
-fn quiet_client_rarely_stays_away_after_an_outage_of_all_tiers() {
-    let stays_away = |seed: &u64| {
-        let run = simulate_with_concurrency(*seed, (2.0, 2), 65, TIMEOUT_MS, |request| {
-            match (request.ms, request.tier) {
-                (ONSET_MS..30_000, _) | (30_000..31_000, 0) => HANG,
-                _ => FAST,
-            }
-        });
-        run.moved(60_000) > 0.0
-    };
-    let seeds = Vec::from_iter((0..25).filter(stays_away));
-    assert!(seeds.len() <= 2, "{seeds:?}");
 }
 
 #[test]
