@@ -4,7 +4,7 @@ use std::task::{Context, Waker};
 
 use bytes::{Buf, Bytes};
 use mesh::{
-    model::{EndpointCoverage, Locality, ObjectId, Protocol, ServiceName},
+    model::{CatalogResource, EndpointCoverage, Locality, ObjectId, Protocol, ServiceName},
     route::{self, ClientAttributes, RouteSource, RouteTable, RouteTarget},
     rules::Spec,
 };
@@ -17,6 +17,13 @@ use crate::store::{
     catalog::{ObjectChange, ResourceChange},
     watch::SidecarSubscriber,
 };
+
+/// Includes the packed objects.
+fn count_objects(view: &View) -> usize {
+    view.resources()
+        .filter(|it| matches!(it, CatalogResource::Object(_)))
+        .count()
+}
 
 /// A sidecar in the namespace `front`.
 struct Sidecar {
@@ -267,7 +274,7 @@ async fn first_call_without_the_registry_respects_unloaded_rules() {
         fixture.set_object((kind, "shop", "rule"), Some(&spec));
         fixture.set_object(("ServiceSelector", "shop", "pay"), Some(&build_selector()));
         let view = Sidecar::start(&fixture.hub, BTreeSet::new()).await.view;
-        assert_eq!(view.objects().count(), 1, "{spec}");
+        assert_eq!(count_objects(&view), 1, "{spec}");
         let target = build_target(&parse_id("pay.shop"));
         let entry = route::build_cluster_ip_entry(&view, &build_source(), &parse_id("eu.test"), &target);
         assert_eq!(
@@ -298,7 +305,7 @@ async fn sidecar_has_subset_routes_only_while_a_subset_covers_the_service() {
         target.subset = Some("v1".into());
         let entry = route::build_cluster_ip_entry(&sidecar.view, &build_source(), &parse_id("eu.test"), &target);
         assert_eq!(entry.is_some(), is_covered);
-        assert_eq!(sidecar.view.objects().count(), if is_covered { 3 } else { 1 });
+        assert_eq!(count_objects(&sidecar.view), if is_covered { 3 } else { 1 });
     }
 }
 
