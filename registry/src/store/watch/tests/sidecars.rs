@@ -18,10 +18,10 @@ use crate::store::{
     watch::SidecarSubscriber,
 };
 
-/// Includes the packed objects.
+/// Includes the packed objects, but not the summaries of unloaded rules.
 fn count_objects(view: &View) -> usize {
     view.resources()
-        .filter(|it| matches!(it, CatalogResource::Object(_)))
+        .filter(|it| matches!(it, CatalogResource::Object(object) if object.id.kind() != "RuleSummary"))
         .count()
 }
 
