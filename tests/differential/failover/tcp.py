@@ -7,6 +7,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 from differential.checks import eventually, expect
@@ -17,10 +18,12 @@ from differential.mesh import Service, Upstream
 class Store(socketserver.ThreadingTCPServer):
     """Echoes what it reads, one message at a time, unless it is silent."""
 
-    daemon_threads = True
+    daemon_threads, request_queue_size = True, socket.SOMAXCONN
 
     def __init__(self, is_silent: bool) -> None:
-        self.is_silent, self.delay, self.worker = is_silent, 0.0, threading.Lock()
+        self.is_silent, self.delay = is_silent, 0.0
+        # A lock would let new messages overtake one that waits, until its client gives up.
+        self.worker = ThreadPoolExecutor(1)
         self.received: list[bytes] = []
         super().__init__(("127.0.0.1", 0), StoreHandler)
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -33,8 +36,7 @@ class StoreHandler(socketserver.BaseRequestHandler):
         with suppress(ConnectionError):
             while data := self.request.recv(100):
                 self.server.received.append(data)
-                with self.server.worker:
-                    time.sleep(self.server.delay)
+                self.server.worker.submit(time.sleep, self.server.delay).result()
                 if not self.server.is_silent:
                     self.request.sendall(data)
 
@@ -58,7 +60,8 @@ def check_unanswered_connections(site: Site) -> None:
             stream.sendall(b"query")
             with suppress(TimeoutError):
                 stream.recv(100)
-            stream.sendall(b"quit")
+            # In one segment with the close. After a pause between them, the client would seem not to have waited.
+            stream.sendall(b"quit", socket.MSG_MORE)
 
     def read_health(name: str) -> list[tuple[float, list[str]]]:
         health = site.query("eu", "why", f"{name}.shop")["health"]
@@ -126,7 +129,8 @@ def check_overloaded_home(site: Site) -> None:
     with calls(port, per_second=10) as results:
         wait_for_more(results, 80)
         # The queue from before the limit may outlast those calls on a busy machine.
-        assert any(not list_failed(wait_for_more(results, 40)) for _ in range(4)), "the limit is not learned"
+        is_learned = any(not list_failed(wait_for_more(results, 40)) for _ in range(4))
+        assert is_learned, f"the limit is not learned: {set(list_failed(results))}"
         before = len(home.received)
         expect("failed calls", list_failed(wait_for_more(results, 60)), [])
         assert len(home.received) - before >= 12, "the capacity at home is unused"
