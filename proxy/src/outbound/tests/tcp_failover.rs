@@ -24,7 +24,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use crate::{
     http::tunnel::ALPN_TUNNEL,
-    outbound::{OutboundProxy, UpstreamListenerConfig},
+    outbound::{OutboundConfig, OutboundProxy, UpstreamListenerConfig},
     testing::{ProxyTestMesh, TEST_TIMEOUT, TestApplication, TestWorkload, eventually, send_raw_inbound},
 };
 
@@ -33,7 +33,10 @@ const NEVER_EJECTED: &str = "isthmus_outbound_ejections_total{reason=\"unreachab
 
 /// Starts a client proxy, and returns it with its listener for `db.shop`.
 fn start_db_client(world: &mut ProxyTestMesh) -> (OutboundProxy, SocketAddr) {
-    let mut settings = ProxyTestMesh::outbound_config();
+    start_db_client_with(world, ProxyTestMesh::outbound_config())
+}
+
+fn start_db_client_with(world: &mut ProxyTestMesh, mut settings: OutboundConfig) -> (OutboundProxy, SocketAddr) {
     settings.tunnel_silence_max = world.tunnel_silence_max;
     settings.upstreams = vec![UpstreamListenerConfig {
         listen: ([127, 0, 0, 1], 0).into(),
@@ -199,9 +202,12 @@ async fn gateway_that_closes_every_connection_gets_fewer_attempts() {
     let gateway = gateway.await;
     world.add_gateway("gw-us", "us", gateway.address);
 
-    let (_client, listener) = start_db_client(&mut world);
+    let mut settings = ProxyTestMesh::outbound_config();
+    // A probe's attempts would be counted too.
+    settings.eject.base = settings.eject.max;
+    let (_client, listener) = start_db_client_with(&mut world, settings);
     let count_attempts = async || {
-        drop(send_and_read(TcpStream::connect(listener).await.unwrap(), "commit").await);
+        assert_new_connection_is_reset(listener).await;
         gateway.requests.swap(0, Ordering::Relaxed)
     };
     assert!(count_attempts().await >= 9);
