@@ -28,12 +28,12 @@ pub fn add_failed_drills(prediction: &mut Prediction, scenario: &Scenario, runs:
             if !scope.service.is_empty() && scope.service != predicted.service || *passed >= Some(run.percent) {
                 return true;
             }
+            let row = rows.iter().find(|row| row.service == predicted.service);
             // A success names a service only if some were not tested, and its rows do not tell which.
-            if run.outcome == SUCCEEDED && verdict.service.is_empty() {
+            if run.outcome == SUCCEEDED && verdict.service.is_empty() && row.is_some() {
                 *passed = Some(run.percent);
             }
 
-            let row = rows.iter().find(|row| row.service == predicted.service);
             let Some(row) = row.filter(|row| has_failed_requests && !row.problem.is_empty()) else {
                 return true;
             };
@@ -121,6 +121,13 @@ mod tests {
                 "{percent}, {untested}"
             );
         }
+    }
+
+    #[test]
+    fn drill_without_the_service_clears_no_failure() {
+        let mut passed = build_run(&("eu", ""));
+        passed.measurements.as_mut().unwrap().services[0].service = "cart.shop".into();
+        assert_eq!(count_problems([passed, build_run(&("eu", "not-served"))], None), 1);
     }
 
     fn count_problems(runs: [DrillRun; 2], evacuated_percent: Option<u8>) -> usize {
