@@ -203,17 +203,22 @@ fn build_consul_env(api: SocketAddr) -> Vec<(&'static str, String)> {
 /// Returns the environment variables that route non-loopback HTTP through the proxy and give its admin address.
 fn build_proxy_env(outbound: SocketAddr, pages: SocketAddr) -> [(&'static str, String); 5] {
     let proxy = format!("http://{outbound}");
-    let except = |name| match std::env::var_os(name) {
-        Some(others) if !others.is_empty() => format!("{},{NO_PROXY_HOSTS}", others.to_string_lossy()),
-        _ => NO_PROXY_HOSTS.to_owned(),
-    };
+    let (lower, upper) = (std::env::var("no_proxy").ok(), std::env::var("NO_PROXY").ok());
     [
         ("http_proxy", proxy.clone()),
         ("HTTP_PROXY", proxy),
         ("ISTHMUS_ADMIN", pages.to_string()),
-        ("no_proxy", except("no_proxy")),
-        ("NO_PROXY", except("NO_PROXY")),
+        ("no_proxy", extend_no_proxy(lower.as_deref(), upper.as_deref())),
+        ("NO_PROXY", extend_no_proxy(upper.as_deref(), lower.as_deref())),
     ]
+}
+
+/// Programs read only one spelling of the variable, so one that is newly set must not hide the other.
+fn extend_no_proxy(own: Option<&str>, other: Option<&str>) -> String {
+    match own.into_iter().chain(other).find(|hosts| !hosts.is_empty()) {
+        Some(hosts) => format!("{hosts},{NO_PROXY_HOSTS}"),
+        None => NO_PROXY_HOSTS.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -317,5 +322,17 @@ mod tests {
         }
         let _own = create_work_dir(&region, "pay").unwrap();
         assert!(!region.workloads_dir().join(old).exists() && region.workloads_dir().join(alive).exists());
+    }
+
+    #[test]
+    fn no_proxy_keeps_the_hosts_of_either_spelling() {
+        for (own, other, kept) in [
+            (None, None, ""),
+            (None, Some("b"), "b,"),
+            (Some(""), Some("b"), "b,"),
+            (Some("a"), Some("b"), "a,"),
+        ] {
+            assert_eq!(extend_no_proxy(own, other), format!("{kept}localhost,127.0.0.1,::1"));
+        }
     }
 }
