@@ -30,7 +30,7 @@ use super::{
     roots::system_tls_config,
     service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
 };
-use crate::rules::IpRange;
+use crate::{ops::format_error_chain, rules::IpRange};
 
 /// As in kubectl. Most callers have a shorter deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,12 +80,18 @@ impl ForwardProxy {
     async fn connect(&self, to: &Uri) -> Result<Stream, DialError> {
         let target = format_target(to);
         let tunnel = match target.parse::<Uri>() {
-            Ok(target) => self.open_tunnel(target).await,
+            Ok(target) => {
+                let opened = tokio::time::timeout(CONNECT_TIMEOUT, self.open_tunnel(target)).await;
+                opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+            }
             Err(error) => Err(io::Error::other(error)),
         };
         tunnel.map(TokioIo::into_inner).map_err(|source| DialError::Connect {
             target: format!("{target} through the proxy {}", format_proxy_address(self.0.uri())),
-            source,
+            source: io::Error::other(format!(
+                "{}; check the proxy's scheme and password, and that it allows this host and port",
+                format_error_chain(&source)
+            )),
         })
     }
 
