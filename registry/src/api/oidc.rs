@@ -144,7 +144,7 @@ pub(super) fn find_login_options(state: &CatalogState, asked: &str) -> ApiResult
         let names: Vec<_> = offered().map(|(name, _)| name).collect();
         return Err(invalid_field(
             "issuer",
-            format!("must be an OidcIssuer with a clientId; this region has {names:?}"),
+            format!("must be an OidcIssuer with a clientId, which an administrator applies; this region has {names:?}"),
         ));
     };
     let issuer = record.spec.clone();

@@ -120,7 +120,12 @@ fn select_binding(
     };
     let count_unmet = |binding: &OidcBinding| binding.claims.iter().filter(|it| !claims.meets(it)).count();
     let closest = candidates().min_by_key(|(_, it)| count_unmet(it));
-    let (name, binding) = closest.ok_or_else(|| claim_error("iss", "has no OidcBinding for this request"))?;
+    let (name, binding) = closest.ok_or_else(|| {
+        claim_error(
+            "iss",
+            "has no OidcBinding for this request; apply one, or check --binding",
+        )
+    })?;
     if let Some(unmet) = binding.claims.iter().find(|it| !claims.meets(it)) {
         return Err(claims.explain_mismatch(&unmet.claim));
     }

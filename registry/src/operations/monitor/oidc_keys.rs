@@ -105,7 +105,7 @@ pub(crate) fn list_oidc_findings(state: &CatalogState) -> Vec<NodeFinding> {
             (true, true) => format!("OidcIssuer {name} has no keys, so its tokens are refused"),
             (true, false) => format!("OidcIssuer {name} has no keys, so its tokens are refused: {error}"),
         };
-        let next = "check its URL and spec.caCertificates from the registry nodes, or set spec.jwks";
+        let next = "check its URL, spec.caCertificates and HTTPS_PROXY on the registry nodes, or set spec.jwks";
         findings.push(finding(has_none, seen, next));
     }
     for (name, binding) in state.oidc_bindings() {
