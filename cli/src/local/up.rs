@@ -136,7 +136,9 @@ impl StartupSummary {
 fn suggest_next_command(own: &str, other: Option<String>, is_new: bool) -> String {
     match other {
         Some(other) if is_new => format!("isthmus --in {own} peer join \"$(isthmus --in {other} peer token)\""),
-        _ => format!("isthmus run --in {own} --service pay.shop --port 8080 -- python3 -m http.server 8080"),
+        _ => {
+            format!("isthmus run --in {own} --service pay.shop --port 8080 -- python3 -m http.server -b 127.0.0.1 8080")
+        }
     }
 }
 
