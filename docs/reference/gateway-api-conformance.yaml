@@ -1,11 +1,11 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-30T09:18:04Z"
-gatewayAPIChannel: experimental
-gatewayAPIVersion: v1.6.3
+date: "2027-01-02T14:09:39Z"
+gatewayAPIChannel: UNDEFINED
+gatewayAPIVersion: UNDEFINED
 implementation:
   organization: isthmus
   project: isthmus
-  version: 0.4.0
+  version: 0.5.0
 kind: ConformanceReport
 mode: default
 profiles:
@@ -120,12 +120,10 @@ profiles:
       Passed: 19
       Skipped: 0
   extended:
-    failedTests:
-    - TLSRouteMixedTerminationSameNamespace
-    result: failure
+    result: success
     statistics:
-      Failed: 1
-      Passed: 15
+      Failed: 0
+      Passed: 16
       Skipped: 0
     supportedFeatures:
     - GatewayAddressEmpty
@@ -141,4 +139,4 @@ profiles:
     - TLSRouteModeMixed
     - TLSRouteModeTerminate
   name: GATEWAY-TLS
-  summary: Core tests succeeded. Extended tests failed with 1 test failures.
+  summary: Core tests succeeded. Extended tests succeeded.
