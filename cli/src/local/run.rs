@@ -203,7 +203,8 @@ fn build_consul_env(api: SocketAddr) -> Vec<(&'static str, String)> {
 /// Returns the environment variables that route non-loopback HTTP through the proxy and give its admin address.
 fn build_proxy_env(outbound: SocketAddr, pages: SocketAddr) -> [(&'static str, String); 5] {
     let proxy = format!("http://{outbound}");
-    let (lower, upper) = (std::env::var("no_proxy").ok(), std::env::var("NO_PROXY").ok());
+    let read = |name| std::env::var_os(name).map(|hosts| hosts.to_string_lossy().into_owned());
+    let (lower, upper) = (read("no_proxy"), read("NO_PROXY"));
     [
         ("http_proxy", proxy.clone()),
         ("HTTP_PROXY", proxy),
