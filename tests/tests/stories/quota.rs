@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream};
 use http::{Request, header};
 use http_body_util::Full;
 use mesh::runtime::clock;
@@ -55,9 +55,11 @@ async fn call_at_rate(web: &TestSidecar, rate: f64, until: Instant) -> RateLimit
     let mut tick = tokio::time::interval(Duration::from_secs_f64(1.0 / rate));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut tally = RateLimitCounts::default();
-    while clock::now() < until {
-        tick.tick().await;
-        match web.send_get("pay.shop").await.map(|reply| reply.status) {
+    let ticks = stream::poll_fn(|cx| tick.poll_tick(cx).map(|due| (due < until).then_some(())));
+    // With one request at a time, the latency of a busy machine would keep the rate below the limit.
+    let mut replies = ticks.map(|()| web.send_get("pay.shop")).buffer_unordered(4);
+    while let Some(reply) = replies.next().await {
+        match reply.map(|reply| reply.status) {
             Ok(200) => tally.served += 1,
             Ok(429) => tally.refused += 1,
             _ => {}
