@@ -211,7 +211,11 @@ impl MeshUnderTest {
 /// Starts a failover drill that moves a fifth of the traffic away from `region`, and returns the CLI process that
 /// renews it.
 pub(super) async fn start_drill(operator: &OperatorCli, region: &str) -> Result<LoggedChild> {
-    let line = format!("drill evacuate --region {region} --percent 20 --for 30m --force --reason upgrade-test");
+    let mut line = format!("drill evacuate --region {region} --percent 20 --for 30m --force --reason upgrade-test");
+    // The test's clients exceed their quotas, for which the default guard would end the drill.
+    if operator.supports_command("drill evacuate --no-guards").await? {
+        line += " --no-guards";
+    }
     let drill = LoggedChild::spawn(operator.build_command(&line), &operator.dir.join("drill.log"))?;
     retry_until_timeout(async || {
         let drills = operator.run("drill list").await?;
