@@ -6,6 +6,8 @@ use std::{collections::BTreeMap, fmt};
 const INTERVAL_MS: i64 = 100;
 /// A response that takes longer counts as a disruption.
 const SLOW_MS: u64 = 1000;
+/// A change passes through more processes than a request does, so a busy machine may delay it this many times as long.
+const CHANGE_DELAY_FACTOR: u64 = 3;
 
 /// The requests that were scheduled in one interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -135,10 +137,18 @@ impl LoadReport {
         last.map(|interval| (interval.end_ms() - at_ms).max(0))
     }
 
+    /// Whether the requests were slow enough for a busy machine to explain that a change took effect this late.
+    pub(super) fn explains_delay(&self, late_ms: i64) -> bool {
+        late_ms.max(0).unsigned_abs() <= CHANGE_DELAY_FACTOR * self.slowest_ms()
+    }
+
+    fn slowest_ms(&self) -> u64 {
+        self.intervals.iter().map(|it| it.slowest_ms).max().unwrap_or(0)
+    }
+
     /// The summary without the backends.
     pub(super) fn totals(&self) -> String {
-        let slowest = self.intervals.iter().map(|interval| interval.slowest_ms).max();
-        let (requests, failed, slowest) = (self.requests(), self.failed(), slowest.unwrap_or(0));
+        let (requests, failed, slowest) = (self.requests(), self.failed(), self.slowest_ms());
         format!("{requests} requests, {failed} failed, slowest {slowest} ms")
     }
 }
@@ -188,6 +198,14 @@ mod tests {
         assert!(LoadReport::parse(["1 requests=5 failed=0 slowest_ms=2 us=5"]).is_clean());
         assert!(!parse_failover().is_clean());
         assert!(!LoadReport::parse([""]).is_clean());
+    }
+
+    #[test]
+    fn fast_requests_explain_no_long_delay() {
+        let report = LoadReport::parse(["1 requests=5 slowest_ms=408 us=5"]);
+        for (late_ms, expected) in [(-3000, true), (185, true), (11_207, false)] {
+            assert_eq!(report.explains_delay(late_ms), expected, "{late_ms}");
+        }
     }
 
     #[test]

@@ -89,11 +89,20 @@ impl<'a> StoryRun<'a> {
     }
 
     pub(super) fn verdict(&self, has_passed: bool, text: &str) {
-        self.timed_verdict(has_passed, true, text);
+        self.judge(has_passed, true, text);
     }
 
-    /// Like [`Self::verdict`], with a limit on time. Only missing that limit can be the machine's fault.
-    pub(super) fn timed_verdict(&self, is_correct: bool, is_in_time: bool, text: &str) {
+    /// Like [`Self::verdict`], with a limit on time. A lack of CPU excuses a miss only if it delayed the requests too.
+    pub(super) fn timed_verdict(&self, is_correct: bool, took_ms: i64, limit_ms: i64, report: &LoadReport, text: &str) {
+        self.judge(
+            is_correct && report.explains_delay(took_ms - limit_ms),
+            took_ms < limit_ms,
+            text,
+        );
+    }
+
+    /// Only lateness can be the machine's fault.
+    fn judge(&self, is_correct: bool, is_in_time: bool, text: &str) {
         if is_correct && is_in_time {
             self.record(Outcome::Passed, text);
         } else if is_correct && let Some(percent) = self.cpu.find_shortage() {
@@ -108,7 +117,7 @@ impl<'a> StoryRun<'a> {
 
     /// Passes if requests were sent and none of them failed.
     pub(super) fn expect_no_failures(&self, what: &str, report: &LoadReport) {
-        self.timed_verdict(
+        self.judge(
             report.is_clean_but_for_timeouts(),
             report.is_clean(),
             &format!("{what}: {report}"),
@@ -186,7 +195,7 @@ impl<'a> StoryRun<'a> {
     fn report_error(&self, error: &CliError) {
         let text = error.to_string();
         let is_timeout = text.lines().next().is_some_and(|line| line.contains("timed out"));
-        self.timed_verdict(is_timeout, false, &text.replace('\n', "\n    "));
+        self.judge(is_timeout, false, &text.replace('\n', "\n    "));
     }
 
     fn save_logs(&self, directory: &Path) {

@@ -40,7 +40,9 @@ fn break_serving_cluster(story: &StoryRun<'_>, fault: ClusterFault, recovery_ms_
     let took = report.recovery_ms(broken_at);
     story.timed_verdict(
         report.failed() <= FAILED_REQUESTS_MAX,
-        took < recovery_ms_max,
+        took,
+        recovery_ms_max,
+        &report,
         &format!("{victim}: {fault}; callers noticed it for {took} ms: {report}"),
     );
     Ok(())

@@ -48,7 +48,9 @@ pub(super) fn add_pods(story: &StoryRun<'_>) -> CliResult {
     let slowest = find_slowest_arrival_ms(&watch.events(), &report);
     story.timed_verdict(
         report.is_clean(),
-        slowest < PROPAGATION_MS_MAX,
+        slowest,
+        PROPAGATION_MS_MAX,
+        &report,
         &format!(
             "{PODS} new pods in {there}, each called from {here} at most {slowest} ms after it was ready: {}",
             report.totals()
@@ -102,7 +104,9 @@ pub(super) fn remove_pods_from_service(story: &StoryRun<'_>) -> CliResult {
             let took = measure_removal_ms(pod, &events, &report)?;
             story.timed_verdict(
                 report.is_clean(),
-                took < PROPAGATION_MS_MAX,
+                took,
+                PROPAGATION_MS_MAX,
+                &report,
                 &format!("a pod in {there} {what}; requests from {cluster} reach it for {took} ms more: {report}"),
             );
         }

@@ -37,7 +37,9 @@ pub(super) fn move_primary(story: &StoryRun<'_>) -> CliResult {
             .max(report.recovery_ms(promoted_at));
         story.timed_verdict(
             report.failed() <= FAILED_REQUESTS_MAX && report.current_backend() == Some(new.region.as_str()),
-            took < SWITCH_MS_MAX,
+            took,
+            SWITCH_MS_MAX,
+            &report,
             &format!("the primary moves from {old} to {new}; {cluster} follows in {took} ms: {report}"),
         );
     }
