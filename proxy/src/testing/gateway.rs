@@ -28,6 +28,7 @@ use super::ProxyTestMesh;
 pub(crate) struct SplicingGateway {
     pub(crate) address: SocketAddr,
     pub(crate) connections: Arc<AtomicU64>,
+    pub(crate) endpoints: watch::Sender<Vec<Endpoint>>,
     stop: Shutdown,
     /// Set to make the open tunnels go dark. Each holds a receiver until it has.
     dark: watch::Sender<bool>,
@@ -89,10 +90,11 @@ impl ProxyTestMesh {
         let gateway = SplicingGateway {
             address: listener.local_addr().unwrap(),
             connections: Arc::default(),
+            endpoints: watch::Sender::new(endpoints),
             stop: stop.clone(),
             dark: watch::Sender::new(false),
         };
-        let dark = gateway.dark.clone();
+        let (dark, endpoints) = (gateway.dark.clone(), gateway.endpoints.subscribe());
         let (tasks, count) = (self.tasks.clone(), Arc::clone(&gateway.connections));
         self.tasks.spawn("splicer", ExitPolicy::Ignore, async move {
             loop {
@@ -101,7 +103,7 @@ impl ProxyTestMesh {
                     accepted = listener.accept() => accepted.unwrap().0,
                 };
                 count.fetch_add(1, Ordering::Relaxed);
-                let (stop, endpoints, dark) = (stop.clone(), endpoints.clone(), dark.subscribe());
+                let (stop, endpoints, dark) = (stop.clone(), endpoints.borrow().clone(), dark.subscribe());
                 tasks.spawn("splice", ExitPolicy::Ignore, async move {
                     tokio::select! {
                         () = stop.triggered() => {}

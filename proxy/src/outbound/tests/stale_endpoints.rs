@@ -1,12 +1,12 @@
 //! Tests of a client whose view lists endpoints that have been replaced.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use mesh::model::{CatalogResource, Endpoint, EndpointId};
 use serde_json::json;
 
 use crate::outbound::egress::pods::connect_to_pod;
-use crate::testing::{ProxyTestMesh, TestWorkload, send_raw_request, send_test_get};
+use crate::testing::{ProxyTestMesh, TestWorkload, eventually, send_raw_request, send_test_get};
 
 /// Starts the endpoint `ep-new` of `pay.shop`. The client's view has `ep-old`, version `v1`, in its place.
 async fn start_replacement(world: &mut ProxyTestMesh, region: &str, account: &str) -> TestWorkload {
@@ -42,6 +42,26 @@ async fn unknown_endpoint_falls_back_at_a_gateway_and_at_an_inbound_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn fallback_ends_soon_after_the_gateway_learns_of_the_endpoint() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_application("removed").await;
+    let removed = world.start_workload("ep-old", "pay.shop", "us", application);
+    world.resources.pop();
+    let application = world.start_application("added").await;
+    let added = world.start_workload("ep-new", "pay.shop", "us", application);
+    let gateway = world.start_gateway(vec![removed.endpoint.clone()]).await;
+    world.add_gateway("gw", "us", gateway.address);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.body, "removed");
+
+    gateway.endpoints.send_replace(vec![added.endpoint.clone()]);
+    // The longest time for which a first fallback connection takes requests.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.body, "added");
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn fallback_requires_the_identity_of_the_listed_endpoint() {
     let mut world = ProxyTestMesh::new();
     let workload = start_replacement(&mut world, "us", "other").await;
@@ -63,12 +83,13 @@ async fn subset_neither_falls_back_nor_shares_a_fallback_connection() {
     world.put_object("networking.istio.io/v1", "DestinationRule", "pay", &subsets);
     world.put_object("networking.istio.io/v1", "VirtualService", "pay", &routes);
     let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
-    for (path, status) in [("/", 200), ("/v1", 503), ("/", 200), ("/v1", 503)] {
-        assert_eq!(
-            send_test_get(client.address(), "pay.shop", path).await.status,
-            status,
-            "{path}"
-        );
+    for _ in 0..2 {
+        // Once the fallback connection has expired, a request may share the failing dial of the subset's probe.
+        eventually("the service responds", async || {
+            send_test_get(client.address(), "pay.shop", "/").await.status == 200
+        })
+        .await;
+        assert_eq!(send_test_get(client.address(), "pay.shop", "/v1").await.status, 503);
     }
     assert_eq!(workload.application.requests.load(Ordering::Relaxed), 2);
     world.tasks.shutdown().trigger();

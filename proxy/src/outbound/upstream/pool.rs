@@ -8,7 +8,7 @@ mod spare_backoff;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use mesh::{model::ServiceName, runtime::ExitPolicy};
+use mesh::{model::ServiceName, route::eject::MonotonicTime, runtime::ExitPolicy};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::debug;
@@ -37,6 +37,8 @@ struct PendingDials {
     is_warming: bool,
     has_warming_failed: bool,
     spare_backoff: SpareDialBackoff,
+    /// Since when all new connections have been fallbacks.
+    fallback_since: Option<MonotonicTime>,
 }
 
 /// Connection pool for one endpoint port on one thread.
@@ -61,8 +63,19 @@ impl EndpointPool {
     }
 
     /// Of the open connections with fewer than `below` requests, the one with the fewest. Avoids large transfers.
-    fn lease_least_loaded(&self, below: u32, upstream: &UpstreamEndpoint) -> Option<ConnectionLease> {
+    fn lease_least_loaded(
+        &self,
+        pool: &ConnectionPoolContext,
+        below: u32,
+        upstream: &UpstreamEndpoint,
+    ) -> Option<ConnectionLease> {
         let open = self.open.load();
+        // These expire sooner than the periodic check comes.
+        for fallback in open.iter().filter(|it| it.is_fallback && it.status().is_open()) {
+            if self.draining_count() < pool.draining_max {
+                fallback.check_age(pool.dialer.health.started.elapsed());
+            }
+        }
         let usable = open.iter().filter(|connection| {
             let link = connection.status();
             link.is_open()
@@ -87,7 +100,7 @@ impl EndpointPool {
         pool: &Arc<ConnectionPoolContext>,
         upstream: &Arc<UpstreamEndpoint>,
     ) -> ConnectionLeaseResult {
-        if let Some(lease) = self.lease_least_loaded(pool.requests_per_connection, upstream) {
+        if let Some(lease) = self.lease_least_loaded(pool, pool.requests_per_connection, upstream) {
             self.replace_if_aged(pool, upstream, &lease.0);
             if lease.0.status().carries_bulk() {
                 self.dial_spare(pool, upstream);
@@ -95,7 +108,7 @@ impl EndpointPool {
             return Ok(lease);
         }
         let overloaded = pool.requests_per_connection.saturating_mul(OVERLOAD_FACTOR);
-        if let Some(lease) = self.lease_least_loaded(overloaded, upstream) {
+        if let Some(lease) = self.lease_least_loaded(pool, overloaded, upstream) {
             self.replace_if_aged(pool, upstream, &lease.0);
             self.enqueue(pool, upstream, None);
             return Ok(lease);
@@ -142,6 +155,13 @@ impl EndpointPool {
     /// Whether it has no connection, and the last attempt to open one ahead has failed.
     pub(crate) fn has_warming_failed(&self) -> bool {
         self.open_count() == 0 && self.dials.lock().has_warming_failed
+    }
+
+    /// Records a new connection. For a fallback, returns how long the endpoint has been unknown at the other end.
+    fn track_fallback(&self, is_fallback: bool, now: MonotonicTime) -> Option<Duration> {
+        let mut dials = self.dials.lock();
+        dials.fallback_since = is_fallback.then_some(dials.fallback_since.unwrap_or(now));
+        dials.fallback_since.map(|since| now.saturating_sub(since))
     }
 
     fn replace_if_aged(

@@ -30,8 +30,10 @@ use crate::{
     },
 };
 
-/// Maximum age of a fallback connection, so that the selected endpoint is tried again: the gateway's view may have been
-/// the stale one.
+/// The client cannot tell which endpoint a fallback connection leads to, nor when that one turns unready. So the connection
+/// is replaced after as long as the selected endpoint has been unknown, within these bounds: soon if the gateway's view
+/// was a moment behind, and rarely during a registry outage.
+const FALLBACK_AGE_MIN: Duration = Duration::from_millis(250);
 const FALLBACK_AGE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct PooledConnection {
@@ -42,7 +44,7 @@ pub(super) struct PooledConnection {
     address: IpAddr,
     gateway: Option<TrackedGateway>,
     /// Whether it leads to any endpoint of the service, instead of this pool's.
-    is_fallback: bool,
+    pub(super) is_fallback: bool,
     /// Past its maximum age. It takes requests until its replacement is open.
     is_aged: AtomicBool,
     is_being_replaced: AtomicBool,
@@ -76,7 +78,7 @@ impl PooledConnection {
             let (transport, drive) = Box::pin(open_bridge(pool, dialer, direct, upstream)).await?;
             pool.connections
                 .add(upstream.path_via(None, Some(port)), transport.status());
-            return Ok((Arc::new(Self::new(pool, upstream, transport, false)), drive));
+            return Ok((Arc::new(Self::new(pool, upstream, transport, None)), drive));
         }
         let opened = dialer.open(upstream, service, port, ALPN_HTTP_CLIENT).await?;
         let on_unresponsive = {
@@ -106,7 +108,8 @@ impl PooledConnection {
         if let Some(gateway) = &opened.gateway {
             gateway.add_connections(1);
         }
-        let mut connection = Self::new(pool, upstream, transport, opened.is_fallback);
+        let unknown_for = owner.track_fallback(opened.is_fallback, dialer.health.started.elapsed());
+        let mut connection = Self::new(pool, upstream, transport, unknown_for);
         connection.gateway = opened.gateway;
         Ok((Arc::new(connection), drive))
     }
@@ -115,12 +118,13 @@ impl PooledConnection {
         pool: &ConnectionPoolContext,
         upstream: &UpstreamEndpoint,
         transport: MultiplexedConnection,
-        is_fallback: bool,
+        unknown_for: Option<Duration>,
     ) -> Self {
-        let age = if is_fallback {
-            pool.age.min(FALLBACK_AGE_MAX)
-        } else {
-            pool.age
+        let age = match unknown_for {
+            None => pool.age,
+            // A cluster IP has no endpoint ID to try again.
+            Some(_) if upstream.cluster_ip_peers.is_some() => pool.age.min(FALLBACK_AGE_MAX),
+            Some(elapsed) => pool.age.min(elapsed.clamp(FALLBACK_AGE_MIN, FALLBACK_AGE_MAX)),
         };
         Self {
             transport,
@@ -128,7 +132,7 @@ impl PooledConnection {
             max_age: age.mul_f64(1.0 - fastrand::f64() / 10.0),
             address: upstream.endpoint.address,
             gateway: None,
-            is_fallback,
+            is_fallback: unknown_for.is_some(),
             was_used: AtomicBool::new(true),
             is_aged: AtomicBool::new(false),
             is_being_replaced: AtomicBool::new(false),
@@ -153,8 +157,13 @@ impl PooledConnection {
     }
 
     pub(super) fn check_age(&self, now: MonotonicTime) {
-        if now.saturating_sub(self.created_at) >= self.max_age {
+        let age = now.saturating_sub(self.created_at);
+        if age >= self.max_age {
             self.is_aged.store(true, Ordering::Relaxed);
+        }
+        // Only a request starts the replacement, and the next one may come much later.
+        if self.is_fallback && age >= self.max_age * 2 {
+            self.status().retire();
         }
     }
 
