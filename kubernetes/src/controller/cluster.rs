@@ -115,7 +115,7 @@ fn list_accounts<'a>(index: &'a DiscoveryIndex, service: &'a ServiceInfo) -> BTr
     accounts.collect()
 }
 
-/// Returns `None` for a Service that is outside the mesh, has no TCP port, or has no selector, endpoint or account.
+/// Returns `None` for a Service that is outside the mesh, has no TCP port, or has no selector, endpoint, account or standby.
 fn build_selector_object(
     index: &DiscoveryIndex,
     service: &ServiceInfo,
@@ -134,7 +134,8 @@ fn build_selector_object(
         ),
         false => (json!(service.selector), are_retained),
     };
-    if is_vacant && !are_retained {
+    let is_single_active = index.is_single_active(&service.name);
+    if is_vacant && !are_retained && !is_single_active {
         return None;
     }
     let (accounts, long): (Vec<&ServiceAccount>, Vec<_>) = accounts.into_iter().partition(|account| account.is_label());
@@ -164,6 +165,9 @@ fn build_selector_object(
     }
     if is_vacant {
         object["metadata"]["annotations"][NO_BACKENDS_ANNOTATION] = "true".into();
+    }
+    if is_single_active {
+        object["metadata"]["annotations"][ServiceSelectorSpec::SINGLE_ACTIVE_ANNOTATION] = "true".into();
     }
     if service.is_node_local {
         object["metadata"]["annotations"][INTERNAL_TRAFFIC_POLICY_ANNOTATION] = "Local".into();
@@ -328,6 +332,33 @@ mod tests {
             let (_, spec) = mesh::rules::parse_object(&generate_objects(&index)[0]).0.unwrap();
             let is_tagged = matches!(spec, mesh::rules::Spec::Selector(it) if it.has_personal_data);
             assert_eq!(is_tagged, value == "true", "{place}");
+        }
+    }
+
+    #[test]
+    fn standby_marks_its_service_as_single_active_unless_the_primary_has_no_sidecar() {
+        for selector in [json!({"role": "primary"}), json!({})] {
+            let (mut index, mut selectors) = (DiscoveryIndex::synced(), ServiceSelectors::default());
+            let mut is_marked = |index: &DiscoveryIndex, changes: &DiscoveryChanges| {
+                update(&mut selectors, index, changes);
+                let mut objects = selectors.objects().unwrap().values();
+                objects.any(|it| it["metadata"]["annotations"][ServiceSelectorSpec::SINGLE_ACTIVE_ANNOTATION] == "true")
+            };
+            let spec = json!({"selector": selector, "ports": [{"name": "http", "port": 80}]});
+            let changes = index.put_service(service_json("db", spec));
+            assert!(!is_marked(&index, &changes));
+            for (names, expected) in [("queue.db", true), ("queue", false), ("db", true)] {
+                let labels = json!({"isthmus.dev/single-active": names});
+                let changes = index.put_pod(pod_json("db-0", "db", "10.1.0.1", labels));
+                assert_eq!(is_marked(&index, &changes), expected, "{names}");
+            }
+            let mut primary = pod_json("db-1", "db", "10.1.0.2", json!({"role": "primary"}));
+            index.put_pod(primary.clone());
+            let changes = index.put_slice(slice_json("db-a", "db", &[endpoint_json("db-1", "10.1.0.2", true)]));
+            assert!(is_marked(&index, &changes));
+            primary["spec"]["initContainers"] = json!([]);
+            let changes = index.put_pod(primary);
+            assert!(!is_marked(&index, &changes));
         }
     }
 

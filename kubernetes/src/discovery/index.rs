@@ -244,6 +244,16 @@ impl DiscoveryIndex {
         groups.filter_map(|(labels, account)| service.selects(labels).then_some(account))
     }
 
+    /// Whether a pod declares the Service single-active. False while an endpoint has no sidecar, because only the cluster
+    /// IP may lead to that one.
+    pub(crate) fn is_single_active(&self, service: &ObjectName) -> bool {
+        let groups = self.pod_groups_by_namespace.get(&service.namespace);
+        let mut groups = groups.into_iter().flat_map(HashMap::keys);
+        let lacks_sidecar = |it: &ServiceEndpoint<'_>| it.pod.map_or(it.endpoint.pod.is_none(), |pod| !pod.has_sidecar);
+        groups.any(|(labels, _)| labels.declares_single_active(&service.name))
+            && !self.endpoints(service).iter().any(lacks_sidecar)
+    }
+
     fn endpoints_at<'a>(&'a self, addresses: &'a [IpAddr]) -> impl Iterator<Item = (&'a SliceInfo, &'a SliceEndpoint)> {
         addresses.iter().flat_map(|address| {
             let slices = self.slices_by_address.get(address).into_iter().flatten();

@@ -1,7 +1,7 @@
 //! Route tables, and the forwarding of a request or tunnel to a mesh service that is already resolved. Independent of how the
 //! request was accepted.
 
-mod active_endpoint;
+pub(super) mod active_endpoint;
 pub(crate) mod builder;
 mod connection_lifetimes;
 pub(crate) mod context;

@@ -19,6 +19,7 @@ mod pool;
 mod repeats;
 mod reports;
 mod route_rules;
+mod single_active;
 mod stale_endpoints;
 mod stalls;
 mod standby;

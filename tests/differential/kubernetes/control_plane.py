@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -113,6 +114,16 @@ class ControlPlane:
         }
         (self.directory / "kube-proxy.json").write_text(json.dumps(config))
         self._start("kube-proxy", "--config=kube-proxy.json")
+
+    @contextlib.contextmanager
+    def pause_kube_proxy(self) -> Iterator[None]:
+        """Keeps its rules as they are during the block."""
+        proxy = next(process for process in self._processes if process.log.stem == "kube-proxy")
+        proxy.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            proxy.send_signal(signal.SIGCONT)
 
     def start_dns(self, api: KubernetesApi) -> None:
         (self.directory / "Corefile").write_text(COREFILE % api.kubeconfig)

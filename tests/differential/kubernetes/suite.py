@@ -94,6 +94,7 @@ RESTORES: dict[str, Callable[[Namespace], None]] = {
 }
 OPTIONAL: dict[str, Callable[[Namespace], None]] = {
     "hung-sidecar": membership.stop_sidecar,
+    "demoted-writer": single_writer.avoid_demoted_pod,
     "openshift": providers.reject_user_ids,
     "autopilot": providers.reject_net_admin,
 }

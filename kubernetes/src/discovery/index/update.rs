@@ -126,8 +126,10 @@ impl DiscoveryIndex {
         if has_group_changed && self.status(WatchedKind::Pods).is_synced() {
             let services = self.services.range(ObjectName::new(&pod.name.namespace, "")..);
             let neighbors = services.take_while(|(name, _)| name.namespace == pod.name.namespace);
-            let selecting = neighbors.filter(|(_, service)| service.selects(&pod.labels));
-            changes.services.extend(selecting.map(|(name, _)| name.clone()));
+            let affected = neighbors.filter(|(name, service)| {
+                service.selects(&pod.labels) || pod.labels.declares_single_active(&name.name)
+            });
+            changes.services.extend(affected.map(|(name, _)| name.clone()));
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Endpoint, EndpointId, EndpointState, ServiceName};
+use super::{Endpoint, EndpointId, EndpointState, Labels, ServiceName};
 
 /// The workload label that names the single-active services of its namespace, joined by dots.
 pub const SINGLE_ACTIVE_LABEL: &str = "isthmus.dev/single-active";
@@ -16,17 +16,22 @@ pub fn active_term_label(service: &ServiceName) -> String {
     format!("{TERM_LABEL_PREFIX}{}", service.name())
 }
 
+impl Labels {
+    /// Whether a workload with these labels declares that the service `name` of its namespace is single-active.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn declares_single_active(&self, name: &str) -> bool {
+        let names = self.get(SINGLE_ACTIVE_LABEL);
+        names.is_some_and(|names| names.split('.').any(|it| it == name))
+    }
+}
+
 impl Endpoint {
     /// Whether the endpoint declares that its service is single-active.
     #[must_use]
     #[doc(hidden)]
     pub fn is_single_active(&self) -> bool {
-        self.declares_single_active(&self.service)
-    }
-
-    pub(crate) fn declares_single_active(&self, service: &ServiceName) -> bool {
-        let names = self.labels.get(SINGLE_ACTIVE_LABEL);
-        names.is_some_and(|names| names.split('.').any(|name| name == service.name()))
+        self.labels.declares_single_active(self.service.name())
     }
 
     /// The term in which the endpoint was last active, or 0.

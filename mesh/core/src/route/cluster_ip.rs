@@ -23,7 +23,7 @@ const CLUSTER_IP_ENDPOINTS: usize = 4;
 
 /// Returns the target's service with its cluster IP in place of its endpoints. They use mutual TLS if a policy could
 /// depend on it, and otherwise plain text, because the pods may have no sidecar. `None` if the cluster IP could lead to
-/// a pod outside the target, or cannot carry the mutual TLS.
+/// a standby or a pod outside the target, or cannot carry the mutual TLS.
 #[must_use]
 pub fn build_cluster_ip_entry(
     view: &View,
@@ -32,6 +32,9 @@ pub fn build_cluster_ip_entry(
     target: &RouteTarget,
 ) -> Option<ServiceEntry> {
     let (service, port, subset) = (&target.service, target.port, target.subset.as_deref());
+    if view.is_single_active_in(service, &source.cluster) {
+        return None;
+    }
     let (selector, namespace) = (view.kubernetes_service(service, &source.cluster)?, service.namespace());
     let (mut entry, address) = (
         ServiceEntry::clone(view.entry_of(service)?),

@@ -130,7 +130,9 @@ fn find_service_by_address<'a>(
     let is_listed = |port| selector.ports.iter().any(|other| other.number == port);
     let has_port = port.is_none_or(|port| is_listed(port) || service.peer_ports.contains(&port));
     // A client may have resolved the name before the last pod went.
-    let is_same_service = service.origins.contains(view.region()?) || !selector.has_backends();
+    let is_same_service = service.origins.contains(view.region()?)
+        || !selector.has_backends()
+        || view.is_single_active_in(&service.name, cluster);
     (has_port && is_same_service).then_some(&service.name)
 }
 

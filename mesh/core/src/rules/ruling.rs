@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use super::{
-    Spec,
+    ServiceSelectorSpec, Spec,
     guardrail::{Guardrail, explain_ineligible},
     unreadable::{self, UnreadableFallback, UnreadableStatus},
 };
@@ -21,6 +21,8 @@ pub struct ParsedObject {
     unreadable: Option<Box<UnreadableStatus>>,
     guardrail: Option<Box<Guardrail>>,
     created_at: Timestamp,
+    /// Whether it has [`ServiceSelectorSpec::SINGLE_ACTIVE_ANNOTATION`].
+    pub(crate) is_single_active: bool,
 }
 
 /// Compares only the stored objects.
@@ -48,6 +50,9 @@ impl ParsedObject {
         let previous =
             previous.map(|previous| (&previous.rule, previous.last_good_version().unwrap_or(&previous.object)));
         let guardrail = body.as_ref().and_then(|it| Guardrail::from_metadata(&it["metadata"]));
+        let is_single_active = body
+            .as_ref()
+            .is_some_and(|it| it["metadata"]["annotations"][ServiceSelectorSpec::SINGLE_ACTIVE_ANNOTATION] == "true");
         let (rule, unreadable) = unreadable::parse_or_fall_back(&object, body, previous);
         let guardrail = guardrail.filter(|_| explain_ineligible(object.id.namespace(), &rule).is_none());
         Self {
@@ -56,6 +61,7 @@ impl ParsedObject {
             rule,
             unreadable: unreadable.map(Box::new),
             created_at,
+            is_single_active,
         }
     }
 

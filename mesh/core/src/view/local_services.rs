@@ -31,13 +31,23 @@ impl View {
     /// Looks up the Kubernetes Service of this name in `cluster`, whether or not it is in the mesh.
     #[must_use]
     pub fn kubernetes_service(&self, name: &ServiceName, cluster: &ClusterId) -> Option<&ServiceSelectorSpec> {
+        self.find_selector_object(name, cluster)?.rule.service_selector()
+    }
+
+    /// Whether pods of `cluster` declare its Service single-active, even if none of them is an endpoint.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_single_active_in(&self, name: &ServiceName, cluster: &ClusterId) -> bool {
+        self.find_selector_object(name, cluster)
+            .is_some_and(|it| it.is_single_active)
+    }
+
+    fn find_selector_object(&self, name: &ServiceName, cluster: &ClusterId) -> Option<&Arc<ParsedObject>> {
         let find = |id: &str| {
-            self.local_object("ServiceSelector", name.namespace(), id)?
-                .rule
-                .service_selector()
+            let parsed = self.local_object("ServiceSelector", name.namespace(), id)?;
+            parsed.rule.service_selector()?.is_service_in(cluster).then_some(parsed)
         };
-        let selector = find(name.name()).filter(|selector| selector.is_service_in(cluster));
-        selector.or_else(|| find(&format!("{}.{cluster}", name.name())).filter(|it| it.is_service_in(cluster)))
+        find(name.name()).or_else(|| find(&format!("{}.{cluster}", name.name())))
     }
 
     /// Returns the PeerAuthentications in `namespace` and in the root namespaces, oldest first.

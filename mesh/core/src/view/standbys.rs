@@ -15,7 +15,10 @@ impl View {
         let neighbors = neighbors.filter(|(name, _)| *name != service);
         for other in neighbors.flat_map(|(_, it)| it.endpoints.values()) {
             let is_same = |it: &Arc<Endpoint>| (&it.cluster, it.address) == (&other.cluster, other.address);
-            if other.is_passing() && other.declares_single_active(service) && !all.endpoints.values().any(is_same) {
+            if other.is_passing()
+                && other.labels.declares_single_active(service.name())
+                && !all.endpoints.values().any(is_same)
+            {
                 let standby = Endpoint {
                     service: service.clone(),
                     ports: member.ports.clone(),

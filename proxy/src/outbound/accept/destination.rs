@@ -74,8 +74,7 @@ pub(crate) async fn resolve_captured_destination(
 ) -> Result<ConnectionDestination, OutboundError> {
     let OutboundListenerWorker { local, egress, .. } = worker;
     let shared = &local.shared;
-    let authority = original_dst::resolve_original_authority(shared, to);
-    let found = local.find_route(&authority).await;
+    let (authority, found) = original_dst::find_original_route(local, to).await;
     if !is_virtual_pod(to.ip()) && !original_dst::should_pass_through(shared, to, &found) {
         return found.map(|slot| ConnectionDestination::Service(authority, slot));
     }

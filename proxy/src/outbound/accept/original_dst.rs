@@ -4,18 +4,22 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use mesh::{
-    model::is_virtual_address,
+    model::{View, is_virtual_address},
     route::{self, matcher},
 };
 
 use crate::outbound::{
     local_reply::OutboundError,
-    routing::{route::SharedRouteHandle, state::OutboundState},
+    routing::{
+        active_endpoint::ACTIVE_WAIT_MAX,
+        route::SharedRouteHandle,
+        state::{OutboundState, OutboundWorker},
+    },
 };
 
 /// Maps an original destination to `service:port`, since the address may later be reassigned. Returns the address
 /// itself if no service has it.
-pub(crate) fn resolve_original_authority(shared: &OutboundState, to: SocketAddr) -> Arc<str> {
+fn resolve_original_authority(shared: &OutboundState, to: SocketAddr) -> Arc<str> {
     let address = to.to_string();
     let (view, params) = (shared.views.load(), &shared.routes.builder);
     match matcher::resolve_target(&address, &view, &params.namespace, &params.cluster) {
@@ -24,9 +28,42 @@ pub(crate) fn resolve_original_authority(shared: &OutboundState, to: SocketAddr)
     }
 }
 
+/// Returns the authority of `to` and its route. Waits for a single-active service that is not in the catalog, as after a
+/// long time without a primary.
+pub(crate) async fn find_original_route(
+    local: &OutboundWorker,
+    to: SocketAddr,
+) -> (Arc<str>, Result<Arc<SharedRouteHandle>, OutboundError>) {
+    let shared = &local.shared;
+    let is_missing = |view: &View| {
+        let selector = view.selector_by_cluster_ip(to.ip());
+        selector.is_some_and(|it| view.service(&it.service).is_none()) && is_single_active(shared, view, to)
+    };
+    if is_missing(&shared.views.load()) {
+        let registered = shared.views.wait_for(|view| !is_missing(view));
+        // After a timeout, the lookup reports the unknown service.
+        let _ = Box::pin(tokio::time::timeout(ACTIVE_WAIT_MAX, registered)).await;
+    }
+    let authority = resolve_original_authority(shared, to);
+    let found = local.find_route(&authority).await;
+    (authority, found)
+}
+
+/// Whether `to` is the cluster IP of a single-active Service, unless its port is known to be outside the mesh.
+fn is_single_active(shared: &OutboundState, view: &View, to: SocketAddr) -> bool {
+    let cluster = &shared.routes.builder.cluster;
+    view.selector_by_cluster_ip(to.ip()).is_some_and(|selector| {
+        let name = &selector.service;
+        selector.is_service_in(cluster)
+            && view.is_single_active_in(name, cluster)
+            && view.service(name).is_none_or(|(it, _)| it.port(to.port()).is_some())
+    })
+}
+
 /// Whether a captured connection should go directly to its original address, given the route lookup result `found`.
 /// Never true for a mesh virtual address. True for an unknown address; for a Service with neither mesh endpoints nor
 /// rules, since its pods may have left the mesh; and for one whose endpoints cannot be loaded, if no policy forbids it.
+/// Never true for a single-active service: kube-proxy may still lead to a demoted pod, which would keep the connection.
 pub(crate) fn should_pass_through(
     shared: &OutboundState,
     to: SocketAddr,
@@ -35,21 +72,29 @@ pub(crate) fn should_pass_through(
     if is_virtual_address(to.ip()) {
         return false;
     }
-    let params = &shared.routes.builder;
-    match found {
+    let (view, params) = (shared.views.load(), &shared.routes.builder);
+    let is_allowed = match found {
         Ok(slot) if !slot.load().uses_cluster_ip => {
             let route = slot.load();
             let requires_mutual_tls = || {
                 let (source, port) = (params.source(), (&route.target.service, route.target.port, None));
-                route::requires_istio_mutual(&route.built_from.1, &*shared.views.load(), port, &source.client)
+                route::requires_istio_mutual(&route.built_from.1, &*view, port, &source.client)
             };
-            route.has_no_endpoint() && !route.table.has_rules() && route.fallbacks.is_empty() && !requires_mutual_tls()
+            // No pod may be left in this cluster to declare the service single-active.
+            let awaits_promotion =
+                route.active.is_some() && view.selector_by_cluster_ip(to.ip()).is_none_or(|it| !it.has_backends());
+            route.has_no_endpoint()
+                && !awaits_promotion
+                && !route.table.has_rules()
+                && route.fallbacks.is_empty()
+                && !requires_mutual_tls()
         }
         Ok(_) | Err(OutboundError::EndpointsUnknown(_)) => {
-            route::may_dial_cluster_ip(&shared.views.load(), &params.source(), &params.namespace, to)
+            route::may_dial_cluster_ip(&view, &params.source(), &params.namespace, to)
         }
         Err(refusal) => matches!(refusal, OutboundError::UnknownService(_)),
-    }
+    };
+    is_allowed && !is_single_active(shared, &view, to)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::outbound::upstream::{endpoint::RouteEndpoint, open_connections::OpenC
 
 /// How long a connection or request waits for an active endpoint. Longer than a planned switchover, and about a driver's
 /// connect timeout.
-pub(super) const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(10);
+pub(crate) const ACTIVE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Connections that may wait for one service port. Enough for the pools of one workload.
 pub(super) const WAITING_MAX: usize = 1_000;
 
@@ -30,15 +30,17 @@ pub(crate) struct ActiveEndpoint {
 
 impl ActiveEndpoint {
     /// A service stays single-active while it has no endpoints, as when an operator moves a role label between pods.
+    /// `is_declared` tells a client that has seen none yet.
     pub(super) fn for_route(
         previous: Option<&Arc<Self>>,
         entry: &ServiceEntry,
         endpoint: Option<&Arc<RouteEndpoint>>,
+        is_declared: bool,
     ) -> Option<Arc<Self>> {
         let active = match previous {
             _ if !entry.is_single_active() && !entry.endpoints.is_empty() => return None,
             Some(previous) => Arc::clone(previous),
-            None if entry.endpoints.is_empty() => return None,
+            None if entry.endpoints.is_empty() && !is_declared => return None,
             None => Arc::new(Self {
                 current: watch::Sender::new(None),
                 waiting: Semaphore::new(WAITING_MAX),

@@ -235,7 +235,8 @@ impl RouteBuilder {
         }
         let lifetimes = last.as_ref().map(|it| Arc::clone(&it.lifetimes)).unwrap_or_default();
         let previous = last.as_ref().and_then(|it| it.active.as_ref());
-        let active = ActiveEndpoint::for_route(previous, &built_from.1, balancer.all_endpoints().next());
+        let is_declared = view.is_single_active_in(&target.service, &self.cluster);
+        let active = ActiveEndpoint::for_route(previous, &built_from.1, balancer.all_endpoints().next(), is_declared);
         Ok(OutboundRoute {
             active,
             label: format!("{}:{}", target.service, target.port),

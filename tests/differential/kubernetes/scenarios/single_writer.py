@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from differential.kubernetes.manifests import EXEC_PROBE
-from differential.kubernetes.namespace import MESHED, Namespace, poll
+from differential.kubernetes.namespace import MESHED, PLAIN, Namespace, poll
 
 LABEL = {"isthmus.dev/single-active": "db"}
 REDIS = {"command": ["redis-server", "--protected-mode", "no", "--save", ""], "ports": [{"containerPort": 6379}]}
@@ -47,3 +47,38 @@ def move_primary(space: Namespace) -> None:
     space.add_service("direct", selector={"role": "primary"}, clusterIP="None", ports=[{"name": "tcp", "port": 6379}])
     space.patch("Pod", "a", {"metadata": {"labels": dict.fromkeys(LABEL, "db.direct")}})
     expect_explanation("the writer's Service is headless", "direct", "misconfigured")
+
+
+def avoid_demoted_pod(space: Namespace) -> None:
+    """kube-proxy lags behind a demotion. One client has used the service before, and the other has not."""
+
+    def reaches(client: str, pod: str) -> bool:
+        return space.execute(client, *get_name) == f"{pod}\n"
+
+    def is_listed(pod: str) -> bool | None:
+        listing = space.cluster.try_cli("endpoints", f"db.{space.name}")
+        return None if listing.returncode else space.get_pod(pod).address in listing.stdout
+
+    get_name = ["redis-cli", "-h", "db", "get", "name"]
+    space.add_service("db", selector={"role": "primary"}, ports=[{"name": "tcp", "port": 6379}])
+    for pod, role in (("a", "primary"), ("b", "replica")):
+        space.add_pod(pod, {"role": role} | LABEL, probe=EXEC_PROBE, container=REDIS)
+    space.add_clients()
+    space.wait_until(
+        "Redis runs", lambda: all("OK" in space.execute(it, "redis-cli", "set", "name", it) for it in "ab")
+    )
+    space.wait_until("the clients reach a", lambda: is_listed("a") and reaches(PLAIN, "a") and reaches(MESHED, "a"))
+
+    with space.cluster.control_plane.pause_kube_proxy():
+        space.patch("Pod", "a", {"metadata": {"labels": {"role": "replica"}}})
+        space.wait_until("a has left", lambda: is_listed("a") is False)
+        space.add_pod("late", {"app": "client"}, probe=None, container={"command": ["sleep", "infinity"]})
+        calls = {it: space.get_pod(it).containers["main"].execute(get_name) for it in ("late", MESHED)}
+        space.wait_until("kube-proxy still leads to a", lambda: reaches(PLAIN, "a"))
+        space.patch("Pod", "b", {"metadata": {"labels": {"role": "primary"}}})
+        for client, call in calls.items():
+            # On a busy machine, the wait for b may time out.
+            if call.communicate()[0] == "a\n":
+                space.report(f"{client} calls without a primary", "it reaches the demoted pod")
+        if not poll(space.timeout, lambda: all(reaches(it, "b") for it in calls)):
+            space.report("b is promoted", "the clients do not reach it")

@@ -86,6 +86,10 @@ impl ServiceSelectorSpec {
     #[doc(hidden)]
     pub const ACCOUNTS_ANNOTATION: &str = "kubernetes.isthmus.dev/long-accounts";
 
+    /// `"true"` if pods declare the Service single-active. Unlike their label, clients see it while there is no endpoint.
+    #[doc(hidden)]
+    pub const SINGLE_ACTIVE_ANNOTATION: &str = "kubernetes.isthmus.dev/single-active";
+
     /// The accounts that an unparsed ServiceSelector lists.
     #[doc(hidden)]
     #[must_use]
