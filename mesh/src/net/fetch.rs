@@ -8,18 +8,18 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
 use thiserror::Error;
 use tokio_rustls::TlsConnector;
 
 use super::{
     dial::{DialError, connect_any_address},
-    forward_proxy::dial_mesh_or_proxy,
+    forward_proxy::{ForwardProxy, dial_mesh_or_proxy},
     http_client::{self, USER_AGENT, is_link_local},
     roots::system_tls_config,
     service_dialer::{ByteStream, ServiceDialer},
 };
-use crate::{identity::CertVerifyError, model::ObjectId};
+use crate::{identity::CertVerifyError, model::ObjectId, ops::format_error_chain};
 
 /// Maximum size of a fetched document. A JWKS with certificates has tens of kilobytes.
 const BYTES_MAX: usize = 4 << 20;
@@ -58,6 +58,41 @@ pub enum FetchError {
     Body,
     #[error("no response within {0:?}")]
     TimedOut(Duration),
+}
+
+impl FetchError {
+    /// The cause of a failed request for `url`, and its fix. `ca_setting` names the roots that verify the server.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn explain(&self, url: &str, ca_setting: &str) -> String {
+        let cause = format_error_chain(self);
+        let is_proxied = |url: Uri| matches!(ForwardProxy::from_environment(&url), Ok(Some(_)));
+        match self {
+            Self::Tls(error) if is_untrusted_ca(error) => {
+                format!("{cause}; the server's CA is not trusted, so add it to {ca_setting}")
+            }
+            Self::TimedOut(_) if url.parse::<Uri>().is_ok_and(is_proxied) => {
+                format!("{cause}; check the proxy in HTTPS_PROXY, its scheme, and that it reaches this host")
+            }
+            _ => cause,
+        }
+    }
+}
+
+fn is_untrusted_ca(error: &io::Error) -> bool {
+    let error = error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>());
+    let Some(rustls::Error::InvalidCertificate(fault)) = error else {
+        return false;
+    };
+    match fault {
+        // The signature is bad if a trusted CA has the same name but another key.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => true,
+        // A self-signed certificate from `openssl req -x509`.
+        CertificateError::Other(other) => {
+            other.0.downcast_ref::<webpki::Error>() == Some(&webpki::Error::CaUsedAsEndEntity)
+        }
+        _ => false,
+    }
 }
 
 /// The result of one request.
@@ -321,6 +356,21 @@ mod tests {
         .await;
         assert_eq!(document.unwrap(), "/keys");
         tasks.shutdown().trigger();
+    }
+
+    #[test]
+    fn ca_setting_is_named_only_if_it_would_help() {
+        let self_signed = rustls::OtherError(Arc::new(webpki::Error::CaUsedAsEndEntity));
+        for (fault, is_named) in [
+            (CertificateError::UnknownIssuer, true),
+            (CertificateError::Other(self_signed), true),
+            (CertificateError::Expired, false),
+            (CertificateError::NotValidForName, false),
+        ] {
+            let error = FetchError::Tls(io::Error::other(rustls::Error::InvalidCertificate(fault)));
+            let text = error.explain("https://id.test", "ca_file");
+            assert_eq!(text.contains("ca_file"), is_named, "{text}");
+        }
     }
 
     #[test]

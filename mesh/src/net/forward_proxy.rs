@@ -231,7 +231,22 @@ fn needs_proxy(target: &Uri, no_proxy: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::format_error_chain;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_proxy_is_named_with_a_fix() {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let proxy = ForwardProxy::parse("proxy-url", &address).unwrap();
+
+        let error = proxy
+            .connect(&Uri::from_static("https://id.test"))
+            .await
+            .map(drop)
+            .unwrap_err();
+        let text = format_error_chain(&error);
+        assert!(text.contains(&format!("through the proxy {address}")), "{text}");
+        assert!(text.contains("check the proxy's scheme"), "{text}");
+    }
 
     #[test]
     fn only_remote_https_hosts_outside_no_proxy_are_proxied() {

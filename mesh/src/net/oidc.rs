@@ -8,10 +8,11 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
 
 use super::{fetch, roots::client_config_builder_for};
-use crate::{ops::format_error_chain, rules::oidc::is_https_url};
+use crate::rules::oidc::is_https_url;
 
 /// Providers respond within a second, and one that hangs delays the keys of the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+const CA_SETTING: &str = "the OidcIssuer's spec.caCertificates";
 
 pub struct OidcClient {
     tls: Option<Arc<ClientConfig>>,
@@ -40,7 +41,7 @@ impl OidcClient {
 
     pub async fn fetch(&self, url: &str) -> Result<Value, String> {
         let body = Box::pin(fetch::fetch_document_with_tls(url, self.timeout, self.tls.clone())).await;
-        let body = body.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
+        let body = body.map_err(|error| format!("{url}: {}", error.explain(url, CA_SETTING)))?;
         serde_json::from_slice(&body).map_err(|_| format!("{url} did not return JSON"))
     }
 
@@ -50,7 +51,7 @@ impl OidcClient {
         let request = request.header(header::ACCEPT, "application/json").body(form);
         let request = request.map_err(|error| format!("{url}: {error}"))?;
         let response = Box::pin(fetch::send_request(request, self.timeout, self.tls.clone())).await;
-        let (status, body) = response.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
+        let (status, body) = response.map_err(|error| format!("{url}: {}", error.explain(url, CA_SETTING)))?;
         read_form_response(url, status, &body)
     }
 }

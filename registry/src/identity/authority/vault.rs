@@ -11,7 +11,6 @@ use http::{Request, header};
 use mesh::{
     input::load_credential,
     net::{fetch::send_request, roots::client_config_builder_for},
-    ops::format_error_chain,
 };
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, pem::PemObject};
 use serde_json::{Value, json};
@@ -119,9 +118,9 @@ impl VaultSigner {
 
     async fn post(&self, path: &str, token: Option<&str>, body: Value) -> Result<Value, String> {
         let url = format!("{}/v1/{path}", self.address);
+        let key = "signer.vault.ca_file";
         let mut tls = None;
         if let Some(file) = &self.ca_file {
-            let key = "signer.vault.ca_file";
             let roots = read_certificates(&read_file(file).await?, key).map_err(|error| error.to_string())?;
             let builder = client_config_builder_for(roots.into_iter().map(CertificateDer::from).collect(), key)?;
             tls = Some(Arc::new(builder.with_no_client_auth()));
@@ -139,7 +138,7 @@ impl VaultSigner {
             .body(body.to_string())
             .map_err(|error| format!("POST {url}: {error}"))?;
         let sent = Box::pin(send_request(request, CALL_TIMEOUT, tls)).await;
-        let (status, body) = sent.map_err(|error| format!("POST {url}: {}", format_error_chain(&error)))?;
+        let (status, body) = sent.map_err(|error| format!("POST {url}: {}", error.explain(&url, key)))?;
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         if status.is_success() {
             return Ok(body);

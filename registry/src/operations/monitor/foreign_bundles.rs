@@ -85,7 +85,7 @@ pub(crate) async fn fetch_bundle(
         }
     };
     let document = Box::pin(fetch_document_with_tls(&endpoint.url, FETCH_TIMEOUT, tls)).await;
-    let document = document.map_err(|error| format_error_chain(&error))?;
+    let document = document.map_err(|error| error.explain(&endpoint.url, "--ca-file"))?;
     limits::FOREIGN_BUNDLE_SIZE
         .check(document.len())
         .map_err(|error| error.to_string())?;
