@@ -19,7 +19,7 @@ use mesh::{
         grpc::{self, ChannelTimeouts, ClientCredentials},
         nodes,
     },
-    phrases::WRONG_CA,
+    phrases::{UNKNOWN_TRUST_DOMAIN, WRONG_CA},
 };
 use proto::admin::v1::{CreateTokenRequest, NODES, ReadOptions, admin_client::AdminClient};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
@@ -157,7 +157,15 @@ fn is_transport_error(status: &Status) -> bool {
 
 fn build_unreachable_error(addresses: &str, error: anyhow::Error) -> CliError {
     // A gRPC status keeps only the text of a handshake error.
-    let hint = if format!("{error:#}").contains(WRONG_CA) {
+    let text = format!("{error:#}");
+    if let Some((_, rest)) = text.split_once(UNKNOWN_TRUST_DOMAIN) {
+        let domain = rest.split(';').next().unwrap_or_default().trim();
+        let text = format!("the registry at {addresses} has the trust domain {domain}");
+        return CliError::unreachable(text)
+            .with_hint("your credentials are for another region; change --credentials or --registry");
+    }
+
+    let hint = if text.contains(WRONG_CA) {
         "if the region's root was rotated, replace bundle.pem in your credentials with that of <data_dir>/operator"
     } else {
         "start it with `isthmus up --region REGION` or `isthmus registry --config FILE`, or \

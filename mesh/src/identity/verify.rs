@@ -14,7 +14,10 @@ use thiserror::Error;
 use x509_parser::{certificate::X509Certificate, error::X509Error, extensions::GeneralName};
 
 use super::{RevocationId, RevocationSet, SpiffeId, SpiffeIdError, TrustBundle, TrustDomain, crypto::crypto_provider};
-use crate::{model::Timestamp, phrases::WRONG_CA};
+use crate::{
+    model::Timestamp,
+    phrases::{UNKNOWN_TRUST_DOMAIN, WRONG_CA},
+};
 
 /// The peer's role in the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,7 +66,7 @@ pub enum CertVerifyError {
     #[error("signing certificate of {0}'s chain has an ID with a path or of another trust domain")]
     Issuer(SpiffeId),
     /// The peer's trust domain is not federated with this one.
-    #[error("unknown trust domain {0}; check that its region is a peer (`isthmus peer list`)")]
+    #[error("{phrase} {0}; check that its region is a peer (`isthmus peer list`)", phrase = UNKNOWN_TRUST_DOMAIN)]
     UnknownTrustDomain(TrustDomain),
     /// The trust domain's bundle is empty.
     #[error("all keys of trust domain {0} are revoked")]
