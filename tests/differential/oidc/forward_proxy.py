@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Iterable
 
-from differential.checks import call, eventually, expect
+from differential.checks import call, eventually, expect, expect_refusal
 from differential.mesh import HOST_ADDRESS, Service, allocate_port, run_program, try_program
 from differential.oidc.imitation import Imitation
 from differential.oidc.site import Site, expect_login
@@ -92,8 +92,8 @@ def compare_with_kubectl(site: Site) -> None:
 
 def check_daemons(site: Site) -> None:
     """The registry's keys, a login and a sidecar's spans."""
-    server = Imitation(site)
-    site.set_variables(HTTPS_PROXY=start_tinyproxy(site), SSL_CERT_FILE=str(site.ca))
+    server, proxy = Imitation(site), start_tinyproxy(site)
+    site.set_variables(HTTPS_PROXY=proxy, SSL_CERT_FILE=str(site.ca))
     server.start_region()
     expect_login(site, "ann", 0, "logged in")
 
@@ -105,3 +105,6 @@ def check_daemons(site: Site) -> None:
     eventually("spans arrive", lambda: any(it.path == "/v1/traces" for it in server.requests))
     direct = [it.path for it in server.requests if it.source != PROXY_SOURCE]
     expect("only the browser connects directly", direct, ["/authorization_endpoint"])
+
+    site.set_variables(HTTPS_PROXY=proxy.replace("ann", "bob"))
+    expect_refusal(lambda: site.cli("eu", "login", f"--to={site.directory}/ann"), "the proxy's scheme and password")

@@ -100,7 +100,7 @@ class Site(Mesh):
         """Returns the exit code and the output. The credentials go to a directory with the person's name."""
         to, log = self.directory / person, self.directory / "login.log"
         options += self.redirect_options
-        if not to.exists():
+        if not (to / "login").exists():
             options += (f"--registry=127.0.0.1:{self.region.api}", "--trust-domain=eu", f"--ca-file={self.roots}")
         log.write_text("")
         with Process(log, self.isthmus, "login", "--timeout=60s", "--to", to, *options, env=self._environment) as login:

@@ -23,7 +23,7 @@ from differential.checks import (
     run_checks,
 )
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, Service, allocate_port, require_tools
-from differential.oidc import forward_proxy, keycloak, nomad, platforms
+from differential.oidc import forward_proxy, keycloak, mistakes, nomad, platforms
 from differential.oidc.site import Site, build_object, expect_login, find_library, wait_for_endpoints, wait_for_log
 
 
@@ -241,6 +241,9 @@ GROUPS: Groups[Site] = {
         "shared-issuer": platforms.check_shared_issuer,
         "proxied-api-server": forward_proxy.check_api_server,
         "proxied-daemons": forward_proxy.check_daemons,
+        "wrong-options": mistakes.check_options,
+        "untrusted-issuer": mistakes.check_issuer,
+        "silent-proxy": mistakes.check_silent_proxy,
     },
     "long": {
         "keycloak": keycloak.check_login,

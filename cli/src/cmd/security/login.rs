@@ -2,11 +2,16 @@
 
 mod flows;
 
+use std::{fs, path::Path};
+
 use mesh::{
-    identity::{BootstrapTrust, ExpectedPeer, KeyRequest, SystemRole, TrustDomain, write_private_file},
+    identity::{
+        BootstrapTrust, CertVerifyError, ExpectedPeer, KeyRequest, SystemRole, TrustDomain, replace_private_file,
+        write_private_file,
+    },
     input::read_credential,
     model::{RegionId, Timestamp},
-    net::grpc::{ChannelTimeouts, ClientCredentials, connect_any_node, prefer_quorum},
+    net::grpc::{ChannelTimeouts, ClientCredentials, GrpcDialError, connect_any_node, prefer_quorum},
     runtime::clock,
 };
 use proto::registry::v1::{LoginOptionsRequest, LoginRequest, certificates_client::CertificatesClient};
@@ -24,6 +29,8 @@ use crate::{
 
 /// Holds the trust domain, and marks credentials that the next login may replace.
 const LOGIN_FILE: &str = "login";
+const ROOTS_HINT: &str =
+    "pass the region's current roots with --ca-file; they are bundle.pem in any operator's credentials";
 
 pub(crate) async fn run(context: &CommandContext, args: LoginArgs) -> CliResult {
     if context.global.context.is_some() {
@@ -40,7 +47,7 @@ pub(crate) async fn run(context: &CommandContext, args: LoginArgs) -> CliResult 
         let (connect, call) = (context.global.timeout, Some(context.global.timeout));
         let timeouts = ChannelTimeouts { connect, call };
         let channel = connect_any_node(&addresses, &credentials, &expect, timeouts).await;
-        let channel = channel.map_err(|error| CliError::unreachable(mesh::ops::format_error_chain(&error)))?;
+        let channel = channel.map_err(|error| explain_dial_error(&error, &domain))?;
         let channel = prefer_quorum(channel, &addresses, &credentials, &expect, timeouts).await;
         CliResult::Ok(CertificatesClient::new(channel))
     };
@@ -49,8 +56,11 @@ pub(crate) async fn run(context: &CommandContext, args: LoginArgs) -> CliResult 
         .await?
         .get_login_options(LoginOptionsRequest { issuer })
         .await?;
+    check_writable(&args.to)?;
+
     let key = KeyRequest::generate().or_fail()?;
-    let id_token = Box::pin(flows::obtain_id_token(options.get_ref(), key.der(), &args)).await;
+    let timeout = context.global.timeout;
+    let id_token = Box::pin(flows::obtain_id_token(options.get_ref(), key.der(), &args, timeout)).await;
     let request = LoginRequest {
         csr: key.der().to_vec().into(),
         id_token: id_token.map_err(|error| CliError::failed(sanitize_text(&error)))?,
@@ -70,6 +80,26 @@ pub(crate) async fn run(context: &CommandContext, args: LoginArgs) -> CliResult 
     })
 }
 
+fn explain_dial_error(error: &GrpcDialError, domain: &TrustDomain) -> CliError {
+    match error.certificate_error() {
+        Some(CertVerifyError::UnknownTrustDomain(actual)) => {
+            CliError::unreachable(format!("the registry's trust domain is {actual}, not {domain}"))
+                .with_hint(format!("pass --trust-domain {actual}, or check --registry"))
+        }
+        Some(CertVerifyError::WrongCa(_)) => CliError::unreachable(error).with_hint(ROOTS_HINT),
+        _ => CliError::unreachable(error),
+    }
+}
+
+/// Creates the directory, and leaves the files of an earlier login as they are.
+fn check_writable(directory: &Path) -> CliResult {
+    let name = ".probe";
+    replace_private_file(directory, name, |_| Ok(()))
+        .and_then(|()| fs::remove_file(directory.join(name)))
+        .or_fail_with(format!("cannot write to {}", directory.display()))
+        .map_err(|error| error.with_hint("choose another directory with --to"))
+}
+
 fn load_trust(args: &LoginArgs) -> CliResult<BootstrapTrust> {
     let earlier = read_credential(args.to.join(LOGIN_FILE)).ok();
     if earlier.is_none() && args.to.read_dir().is_ok_and(|mut files| files.next().is_some()) {
@@ -81,9 +111,18 @@ fn load_trust(args: &LoginArgs) -> CliResult<BootstrapTrust> {
     let domain = TrustDomain::parse(&domain).map_err(CliError::usage)?;
     let path = args.ca_file.clone().unwrap_or_else(|| args.to.join(BUNDLE_FILE));
     let unreadable = format!("cannot read the region's roots from {}", path.display());
-    let pem = read_credential(&path).or_fail_with(&unreadable)?;
+    load_roots(&path, domain).map_err(|error| error.context(unreadable).with_hint(ROOTS_HINT))
+}
+
+fn load_roots(path: &Path, domain: TrustDomain) -> CliResult<BootstrapTrust> {
+    let pem = read_credential(path).or_fail()?;
     let roots = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten();
+    let roots: Vec<_> = roots.map(|der| der.to_vec()).collect();
+    if roots.is_empty() {
+        return Err(CliError::failed("the file has no PEM certificates"));
+    }
+
     // Verification does not use the region's name.
     let region = RegionId::parse("local").or_fail()?;
-    BootstrapTrust::new(domain, &region, roots.map(|der| der.to_vec()).collect()).or_fail_with(unreadable)
+    BootstrapTrust::new(domain, &region, roots).or_fail()
 }

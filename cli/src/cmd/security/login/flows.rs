@@ -21,7 +21,7 @@ use crate::{
 /// Time for a person to find a browser and a second factor.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// A code can be redeemed only once, so a slow response is worth waiting for.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const TOKEN_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 /// RFC 8628's default interval, and its increase after `slow_down`.
 const POLL_SECONDS: u64 = 5;
 
@@ -35,15 +35,20 @@ struct LoginFlow<'a> {
 }
 
 /// The nonce binds the token to `csr`. In the device flow, providers may ignore it.
-pub(super) async fn obtain_id_token(options: &LoginOptions, csr: &[u8], args: &LoginArgs) -> Result<String, String> {
+pub(super) async fn obtain_id_token(
+    options: &LoginOptions,
+    csr: &[u8],
+    args: &LoginArgs,
+    timeout: Duration,
+) -> Result<String, String> {
     let mut client = OidcClient::new(&options.ca_certificates)?;
-    client.timeout = REQUEST_TIMEOUT;
+    client.timeout = timeout;
     let scopes = options.scopes.iter().map(String::as_str).filter(|it| *it != "openid");
     let (scope, nonce) = (
         join_items(["openid"].into_iter().chain(scopes), " "),
         hash_to_base64url(csr),
     );
-    let flow = LoginFlow {
+    let mut flow = LoginFlow {
         token_url: client.discover(&options.url, "token_endpoint").await?,
         request: encode_form(&[("client_id", &options.client_id), ("scope", &scope), ("nonce", &nonce)]),
         client,
@@ -58,7 +63,7 @@ pub(super) async fn obtain_id_token(options: &LoginOptions, csr: &[u8], args: &L
 }
 
 impl LoginFlow<'_> {
-    async fn run_code_flow(&self) -> Result<Value, String> {
+    async fn run_code_flow(&mut self) -> Result<Value, String> {
         let url = self
             .client
             .discover(&self.options.url, "authorization_endpoint")
@@ -89,10 +94,11 @@ impl LoginFlow<'_> {
             ("redirect_uri", &redirect),
             ("code_verifier", &verifier),
         ]);
+        self.client.timeout = self.client.timeout.max(TOKEN_TIMEOUT_MIN);
         self.post_form(&self.token_url, form).await
     }
 
-    async fn run_device_flow(&self) -> Result<Value, String> {
+    async fn run_device_flow(&mut self) -> Result<Value, String> {
         if !self.options.device_flow {
             return Err("--device needs spec.deviceFlow in the OidcIssuer".to_owned());
         }
@@ -118,6 +124,7 @@ impl LoginFlow<'_> {
             ("device_code", field("device_code")?),
         ]);
         let mut seconds = started["interval"].as_u64().unwrap_or(POLL_SECONDS).max(1);
+        self.client.timeout = self.client.timeout.max(TOKEN_TIMEOUT_MIN);
         loop {
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             match self.post_form(&self.token_url, format!("{form}{proof}")).await {
