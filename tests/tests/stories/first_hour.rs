@@ -384,6 +384,12 @@ fn readme_quick_start_works_as_written() {
         .count();
     assert_eq!(left, 0, "finished commands left directories behind");
 
+    // The command gets the user's NO_PROXY under the other spelling too, even if it is not UTF-8.
+    let check = "printenv no_proxy | grep -a ,.corp.test,localhost";
+    let command = format!(r"env NO_PROXY=$(printf '\377'),.corp.test isthmus run --in eu -- sh -c '{check}'");
+    let mut kept = ShellSession::open(home.path(), &command);
+    assert_eq!(kept.wait_for_exit(), 0, "{}", kept.output());
+
     // Killing a proxy also kills the application that it started, which frees the port.
     let mut killed = ShellSession::open(
         home.path(),
