@@ -525,6 +525,7 @@ mod tests {
             "certificates",
             "backup",
             "publicDns",
+            "registry.envFrom",
         ];
         helm.args(absent.map(|key| format!("--set={key}=null")));
         let output = helm.output().unwrap();
@@ -569,6 +570,14 @@ mod tests {
     }
 
     #[test]
+    fn registry_takes_environment_variables_from_a_secret() {
+        let set = r#"registry.envFrom=[{"secretRef":{"name":"https-proxy"}}]"#;
+        let objects = render_test_install(ChartValues::default(), &[set]);
+        let pod = &objects["StatefulSet isthmus-registry"]["spec"]["template"]["spec"];
+        assert_eq!(pod["containers"][0]["envFrom"][0]["secretRef"]["name"], "https-proxy");
+    }
+
+    #[test]
     fn helm_renders_the_same_objects() {
         test_support::require!(Tool("helm"));
         let ha = format!("{CHART}/values-ha.yaml");
@@ -592,6 +601,7 @@ mod tests {
                 &[
                     "ingress.enabled=true",
                     "networkPolicy.enabled=true",
+                    r#"registry.envFrom=[{"secretRef":{"name":"https-proxy"}}]"#,
                     "publicDns.zone=app.example.com",
                     r#"publicDns.nameServers=["ns.app.example.com=192.0.2.1,2001:db8::1"]"#,
                     r#"publicDns.services=["public-isthmus-dns.shop"]"#,

@@ -29,6 +29,8 @@ registry:
   jwtIssuer: ""
   # A TLS Secret in isthmus-system with a certificate for the issuer's host.
   jwtTlsSecret: ""
+  # Secrets or ConfigMaps with environment variables, such as HTTPS_PROXY. See docs/guides/https-proxy.md.
+  envFrom: []
   storage:
     # The size and class cannot be changed after installation.
     size: 2Gi

@@ -226,6 +226,9 @@ spec:
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if .Values.registry.envFrom }}
+          envFrom: {{ .Values.registry.envFrom | toJson }}
+{{- end }}
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}
