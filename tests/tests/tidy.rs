@@ -14,6 +14,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use tidy::source::separate_test_code;
@@ -87,7 +88,11 @@ fn find_workspace_root() -> PathBuf {
 
 /// The files of the source tree with this ending, and their text. Needs no git, so it also works in an unpacked archive.
 fn read_source_files(ending: &str) -> BTreeMap<String, String> {
-    let (mut found, mut dirs) = (BTreeMap::new(), vec![find_workspace_root()]);
+    read_files_below(&find_workspace_root(), ending)
+}
+
+fn read_files_below(root: &Path, ending: &str) -> BTreeMap<String, String> {
+    let (mut found, mut dirs) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).expect("the tree is readable") {
             let entry = entry.expect("the tree is readable");
@@ -98,9 +103,7 @@ fn read_source_files(ending: &str) -> BTreeMap<String, String> {
                     dirs.push(path);
                 }
             } else if name.ends_with(ending) {
-                let relative = path
-                    .strip_prefix(find_workspace_root())
-                    .expect("the walk began at the root");
+                let relative = path.strip_prefix(root).expect("the walk began at the root");
                 let text = fs::read(&path).expect("the tree is readable");
                 found.insert(
                     relative.display().to_string(),
@@ -218,13 +221,25 @@ fn invariants_name_tests_that_exist() {
 
 #[test]
 fn relative_links_in_documents_exist() {
+    assert_links_exist(&find_workspace_root());
+}
+
+#[test]
+fn relative_links_in_the_packaged_manual_exist() {
+    test_support::require!(Tool("python3"));
+    let manual = tempfile::tempdir().unwrap();
+    let script = find_workspace_root().join("deploy/package/manual");
+    assert!(Command::new(script).arg(manual.path()).status().unwrap().success());
+
+    let index = fs::read_to_string(manual.path().join("docs/README.md")).unwrap();
+    assert!(index.contains("](../SECURITY.md)"), "{index}");
+    assert_links_exist(manual.path());
+}
+
+fn assert_links_exist(root: &Path) {
     let mut dead = Vec::new();
-    for (name, text) in read_source_files(".md") {
-        let dir = find_workspace_root()
-            .join(&name)
-            .parent()
-            .expect("a file lies in a folder")
-            .to_owned();
+    for (name, text) in read_files_below(root, ".md") {
+        let dir = root.join(&name).parent().expect("a file lies in a folder").to_owned();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let path = link.split('#').next().unwrap_or_default();
             let outside = link.contains("://") || link.starts_with("mailto:") || path.is_empty();
