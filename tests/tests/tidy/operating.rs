@@ -4,7 +4,8 @@
 
 use std::{collections::BTreeSet, fs, process::Command};
 
-use crate::find_workspace_root;
+use super::source::separate_test_code;
+use crate::{assert_no_violations, find_workspace_root, read_source_files};
 
 const ALERTS: &str = "deploy/observability/alerts.yaml";
 const ALERT_TESTS: &str = "deploy/observability/alerts_test.yaml";
@@ -147,6 +148,26 @@ fn find_undocumented_metrics(expr: &str) -> Vec<&str> {
     let metrics = words.filter(|word| word.starts_with("isthmus_") || word.starts_with("istio_"));
     let of_histogram = |name: &str| name.strip_suffix("_bucket").is_some_and(known);
     metrics.filter(|name| !known(name) && !of_histogram(name)).collect()
+}
+
+/// The reference's generator sees only the metrics that its own daemons trigger, and keeps all other rows.
+#[test]
+fn every_metric_in_the_daemons_is_documented() {
+    let crates = ["eastwest-gateway/", "kubernetes/", "mesh/src/", "proxy/", "registry/"];
+    let mut sources = read_source_files(".rs");
+    sources.retain(|path, _| crates.iter().any(|it| path.starts_with(it)) && !path.contains("/tests"));
+
+    let lines = sources.values().flat_map(|text| separate_test_code(text).0);
+    let strings = lines.flat_map(|line| line.split('"').skip(1).step_by(2));
+    let names: Vec<_> = strings.filter(|it| it.starts_with("isthmus_")).collect();
+    assert!(names.len() > 100, "{names:?}");
+
+    let missing: Vec<_> = names
+        .into_iter()
+        .flat_map(find_undocumented_metrics)
+        .map(str::to_owned)
+        .collect();
+    assert_no_violations("every metric has a row in metrics.md", &missing);
 }
 
 #[test]
