@@ -29,31 +29,31 @@ impl ProxyTelemetry {
     /// Counts a connection as waiting until something follows its first message, and then in the traffic report.
     pub(crate) async fn record_first_response(&self, connection: AcceptedConnection) -> AttemptOutcome {
         let (edge, port, connect_time) = (&*connection.edge, connection.port, connection.connect_time);
-        let responds =
-            connection
-                .expects_response
-                .then_some(true)
-                .or(edge.usual.port_responds.lock().get(&port).copied());
-        let _waiting = (responds != Some(false)).then(|| self.waiting.table.begin_connection(edge));
+        let ports = &edge.usual.ports;
+        let history = ports.lock().get(&port).copied().unwrap_or_default();
+        let responds = connection.expects_response || history.has_responded;
+        let may_respond = responds || !history.only_receives();
+        let _waiting = may_respond.then(|| self.waiting.table.begin_connection(edge));
         let began = clock::now();
         let (response, waited) = (connection.watch.wait(connection.has_sent).await, began.elapsed());
 
+        let has_left_late = response == FirstResponse::ClientClosed && waited >= GIVE_UP_MIN;
         let failure = match response {
             FirstResponse::Arrived => {
-                edge.usual.port_responds.lock().insert(port, true);
+                ports.lock().entry(port).or_default().has_responded = true;
                 edge.record_response_start(waited, || true);
                 None
             }
             FirstResponse::ServerClosed => connection.expects_response.then_some(Reason::BrokenOff),
             FirstResponse::NoRequest => None,
             FirstResponse::ClientClosed
-                if responds.unwrap_or(waited >= GIVE_UP_MIN) && edge.usual.is_abandoned(waited) =>
+                if (responds || may_respond && has_left_late) && edge.usual.is_abandoned(waited) =>
             {
                 Some(Reason::ClientLeft)
             }
-            FirstResponse::TimedOut if responds == Some(true) => return AttemptOutcome::Ignored,
+            FirstResponse::TimedOut if responds => return AttemptOutcome::Ignored,
             FirstResponse::ClientClosed | FirstResponse::ClientContinued | FirstResponse::TimedOut => {
-                edge.usual.port_responds.lock().entry(port).or_insert(false);
+                ports.lock().entry(port).or_default().record_unanswered(has_left_late);
                 None
             }
         };

@@ -20,6 +20,32 @@ const KIND_PROBES: usize = 8;
 const PROMPT_MAX: Duration = Duration::from_millis(1_500);
 const KIND_RETENTION: Duration = Duration::from_secs(600);
 const EXPIRY_MASK: u64 = u32::MAX as u64;
+/// A port only receives if one in four of its latest clients expects no response.
+const IDLE_CLIENTS_PER_SENDER: u8 = 3;
+const IDLE_CLIENTS_MAX: u8 = 30;
+
+/// Whether a TCP port responds or only receives. A client that idles before it closes looks like one that gives up, so
+/// the other clients decide which it was.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PortHistory {
+    pub(super) has_responded: bool,
+    /// How many more clients may leave late, and count as idle.
+    idle_clients_left: u8,
+}
+
+impl PortHistory {
+    pub(super) fn only_receives(self) -> bool {
+        !self.has_responded && self.idle_clients_left > 0
+    }
+
+    /// Records a connection that got no response, and did not count as failed.
+    pub(super) fn record_unanswered(&mut self, has_left_late: bool) {
+        self.idle_clients_left = match has_left_late {
+            true => self.idle_clients_left.saturating_sub(1),
+            false => (self.idle_clients_left + IDLE_CLIENTS_PER_SENDER).min(IDLE_CLIENTS_MAX),
+        };
+    }
+}
 
 /// Shared by all outbound edges of a service, or by all inbound ones.
 #[derive(Debug)]
@@ -30,8 +56,7 @@ pub(super) struct UsualResponses {
     latencies: Mutex<LatencyHistory>,
     abandoned_after_ms: AtomicU64,
     overdue_after_ms: AtomicU64,
-    /// Whether each TCP port responds or only receives, once a connection has shown that.
-    pub(super) port_responds: Mutex<BTreeMap<u16, bool>>,
+    pub(super) ports: Mutex<BTreeMap<u16, PortHistory>>,
 }
 
 impl Default for UsualResponses {
@@ -41,7 +66,7 @@ impl Default for UsualResponses {
             latencies: Mutex::default(),
             abandoned_after_ms: AtomicU64::new(ABANDONED_MIN.as_millis() as u64),
             overdue_after_ms: AtomicU64::new(u64::MAX),
-            port_responds: Mutex::default(),
+            ports: Mutex::default(),
         }
     }
 }
@@ -100,6 +125,19 @@ impl UsualResponses {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn port_only_receives_while_clients_keep_showing_it() {
+        for (senders, idle_clients) in [(0, 0), (1, 3), (1_000, 30)] {
+            let mut port = PortHistory::default();
+            (0..senders).for_each(|_| port.record_unanswered(false));
+            for _ in 0..idle_clients {
+                assert!(port.only_receives(), "{senders}");
+                port.record_unanswered(true);
+            }
+            assert!(!port.only_receives(), "{senders}");
+        }
+    }
 
     #[test]
     fn kind_is_prompt_for_a_while_after_a_fast_success() {

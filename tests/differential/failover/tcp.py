@@ -49,10 +49,16 @@ def check_unanswered_connections(site: Site) -> None:
     site.start_proxy("eu", "db", "shop", services=services)
     client = site.start_proxy("eu", "web", "shop", upstreams=[Upstream(f"{name}.shop", 5000) for name in stores])
 
-    idle_seconds = itertools.chain([0], itertools.repeat(2))
+    db, logs = (("127.0.0.1", port) for port in client.upstreams.values())
+    idle_seconds = itertools.cycle([0, 0, 2])
+
+    def leave_early() -> bool:
+        with socket.create_connection(db) as stream:
+            stream.sendall(b"query")
+            time.sleep(0.5)
+        return bool(stores["db"].received)
 
     def use_both() -> None:
-        db, logs = (("127.0.0.1", port) for port in client.upstreams.values())
         with socket.create_connection(logs) as stream:
             stream.sendall(b"line")
             time.sleep(next(idle_seconds))
@@ -67,6 +73,7 @@ def check_unanswered_connections(site: Site) -> None:
         health = site.query("eu", "why", f"{name}.shop")["health"]
         return [(it["success_percent"], [problem["cause"] for problem in it["problems"]]) for it in health]
 
+    eventually("an impatient client reaches db", leave_early)
     with repeated(use_both, per_second=3):
         for is_silent in (True, False, True):
             stores["db"].is_silent = is_silent
