@@ -6,7 +6,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     Mitigation, ProblemCause, RegionEvidence, ServiceEvidence, SingleActiveEvidence,
-    findings::{Finding, RegionFindings, count_admitted, format_share, is_significant},
+    findings::{Finding, RegionFindings, count_admitted, format_share, is_hanging, is_significant},
     state,
 };
 use crate::traffic::RequestStats;
@@ -85,16 +85,12 @@ impl<'a> ServiceAssessment<'a> {
         let unrouted = self.evidence.regions.get("").map(RegionEvidence::all_requests);
         let unrouted = unrouted.unwrap_or_default();
         let responsible = self.find_responsible_region(&unrouted, &findings);
-        let waits_at_home = self
-            .named_regions()
-            .any(|(name, region)| name == self.evidence.own_region && region.local.waiting.overdue > 0);
         for (name, region) in self.named_regions() {
             let mut stats = region.all_requests();
             if responsible == Some(name) {
                 stats.merge(&unrouted);
             }
-            // A few trials can all be long polls, and those outlast the others in the window.
-            if waits_at_home && name != self.evidence.own_region && !self.is_real_traffic(stats.slo_total(None)) {
+            if name != self.evidence.own_region && self.may_be_long_polls(&stats) {
                 stats.waiting.overdue = 0;
             }
             let found = findings.entry(name).or_default();
@@ -136,6 +132,19 @@ impl<'a> ServiceAssessment<'a> {
                 mitigation: finding.mitigation.map_or("", Mitigation::as_str).to_owned(),
             })
             .collect()
+    }
+
+    /// A few trials can all be long polls, and those outlast the others in the window. But the clients' own region then
+    /// works, and holds at least as many requests for about as long.
+    fn may_be_long_polls(&self, trials: &RequestStats) -> bool {
+        self.evidence.regions.get(&self.evidence.own_region).is_some_and(|own| {
+            let home = &own.local;
+            let longest = home.waiting.ages.percentile(1.0).max(home.times.percentile(1.0));
+            !self.is_real_traffic(trials.slo_total(None))
+                && !is_hanging(home)
+                && trials.waiting.overdue <= home.waiting.overdue
+                && trials.waiting.ages.longer_than(longest.unwrap_or_default() * 2) == 0
+        })
     }
 
     /// Whether a region's policies seem to reject the clients that they are meant to. They do not if no client is served
