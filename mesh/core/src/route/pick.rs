@@ -93,7 +93,7 @@ impl EndpointLoad {
     }
 
     /// Whether it has not responded since a request timed out.
-    fn has_timed_out(&self) -> bool {
+    pub(super) fn has_timed_out(&self) -> bool {
         self.has_timed_out.load(Relaxed)
     }
 

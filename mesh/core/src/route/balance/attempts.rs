@@ -309,6 +309,30 @@ mod tests {
     };
 
     #[test]
+    fn replica_that_has_timed_out_gets_only_retests_even_if_no_other_is_drawn() {
+        let (plan, controller) = (TestMesh::new("eu-a-1 eu-a-2").plan(), OutcomeController::default());
+        let stats: [Arc<SimulatedStats>; 2] = Default::default();
+        let balancer = build_balancer(
+            &plan,
+            &controller,
+            &stats,
+            |id| usize::from(id.as_str() == "eu-a-2"),
+            || 0.0,
+        );
+        let pick = || {
+            balancer
+                .pick(None, &[], RetryEndpointExclusion::Nothing)
+                .unwrap()
+                .position
+        };
+        let hung = pick();
+        let load = &stats[hung].load;
+        load.record_abandoned(load.begin(), Duration::from_secs(1));
+        load.end();
+        assert_eq!((0..1_000).position(|_| pick() == hung), Some(300));
+    }
+
+    #[test]
     fn refused_trial_is_taken_back_although_another_request_has_timed_out() {
         let (plan, controller) = (TestMesh::new("eu-a us-a").plan(), OutcomeController::default());
         let stats: [Arc<SimulatedStats>; 2] = Default::default();

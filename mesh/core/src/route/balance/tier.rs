@@ -87,16 +87,25 @@ impl<E: BalancedEndpoint> RouteTier<E> {
                 continue;
             }
             match first {
-                Some(first) if !Arc::ptr_eq(first, endpoint) => {
-                    let pair = [first, endpoint].map(|it| (it.load(), it.standing().weight));
-                    let is_better = EndpointLoad::prefers_second(pair);
-                    return Some(if is_better { endpoint } else { first });
-                }
+                Some(first) if !Arc::ptr_eq(first, endpoint) => return Some(choose_better([first, endpoint])),
                 _ => first = Some(endpoint),
             }
         }
-        first.or_else(|| self.endpoints.iter().find(|endpoint| may_use(endpoint)))
+        let mut usable = self.endpoints.iter().filter(|endpoint| may_use(endpoint));
+        let first = first.or_else(|| usable.next())?;
+        // Of two endpoints, one is drawn alone for every 16th request. That must not cost a timeout each time.
+        if first.load().has_timed_out()
+            && let Some(other) = usable.find(|it| !it.load().has_timed_out() && it.standing().weight > 0.0)
+        {
+            return Some(choose_better([first, other]));
+        }
+        Some(first)
     }
+}
+
+fn choose_better<E: BalancedEndpoint>(pair: [&Arc<E>; 2]) -> &Arc<E> {
+    let loads = pair.map(|it| (it.load(), it.standing().weight));
+    pair[usize::from(EndpointLoad::prefers_second(loads))]
 }
 
 /// How an endpoint is picked within a locality tier.
