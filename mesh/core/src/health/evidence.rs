@@ -116,7 +116,8 @@ impl ServiceEvidence {
             earlier += region.earlier.requests();
         }
         let is_quiet = recent < RECENT_REQUESTS_MIN && (1..=QUIET_REQUESTS_MAX).contains(&earlier);
-        if is_quiet && (recent == 0 || failed > 0) {
+        let has_recovered = self.regions.values().any(RegionEvidence::has_recovered_pool);
+        if is_quiet && (recent == 0 && !has_recovered || failed > 0) {
             self.window = self.look_back;
             for region in self.regions.values_mut() {
                 region.local.merge(&region.earlier);
@@ -126,6 +127,12 @@ impl ServiceEvidence {
 }
 
 impl RegionEvidence {
+    /// Whether TCP connections carry data after earlier failures. A full pool opens no new one that could succeed.
+    fn has_recovered_pool(&self) -> bool {
+        let waiting = &self.local.waiting;
+        self.earlier.failures() > 0 && waiting.tcp.bytes_per_second > 0 && waiting.ages.count() == 0
+    }
+
     /// The requests of all clients.
     pub(super) fn all_requests(&self) -> RequestStats {
         let mut sum = self.local.clone();

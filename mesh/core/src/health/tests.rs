@@ -25,6 +25,8 @@ enum Fact {
     Waiting(u32),
     /// The oldest of those has waited this many seconds.
     Oldest(u64),
+    /// An open TCP connection carries this many bytes per second.
+    Connected(u32),
     Spilled(u32),
     Reported(usize, EndpointCondition),
     /// Ready and all endpoints.
@@ -79,6 +81,10 @@ fn build_evidence(facts: &[(&str, Fact)]) -> ServiceEvidence {
             FailedForPeers(count) => fail(&mut region.remote, count, "500"),
             Waiting(count) => region.local.waiting.overdue = count,
             Oldest(seconds) => region.local.waiting.ages.record(Duration::from_secs(seconds)),
+            Connected(bytes) => {
+                region.local.waiting.tcp.connections = 1;
+                region.local.waiting.tcp.bytes_per_second = bytes;
+            }
             Spilled(count) => region.local.spilled = count,
             Reported(count, condition) => region.conditions.extend(vec![vec![Some(condition)]; count]),
             Endpoints(ready, all) => (region.ready, region.endpoints) = (ready, all),
@@ -152,6 +158,8 @@ fn each_fault_is_named_with_its_region_and_cause() {
         ("3 of 6 fail", &[("eu", Served(3, 20)), ("eu", Failed(3, "500"))], "failing, errors in eu"),
         ("the reserve is needed", &[("eu", Reported(3, CONNECT)), ("us", NoGateway), ("ap", REMOTE)], "degraded, unreachable in eu failover, unreachable in us ejection"),
         ("a region with traffic loses its gateway", &[("eu", ALL), ("us", REMOTE), ("us", NoGateway)], "degraded, unreachable in us ejection"),
+        ("a pool is silent", &[("eu", Connected(0)), ("eu", FailedEarlier(32))], "failing, errors in eu"),
+        ("a pool waits to connect", &[("eu", Connected(20)), ("eu", Oldest(1)), ("eu", FailedEarlier(32))], "failing, errors in eu"),
         ("quiet service fails", &[("eu", Failed(1, "500")), ("eu", FailedEarlier(4))], "failing, errors in eu"),
     ]);
 }
@@ -193,6 +201,7 @@ fn healthy_scenarios_have_no_problem() {
         ("some clients cancel", &[("eu", ALL), ("eu", Failed(50, "caller-left"))], "healthy"),
         ("a peer retired its endpoints", &[("eu", ALL), ("us", GONE)], "healthy"),
         ("quiet service has recovered", &[("eu", Served(2, 20)), ("eu", FailedEarlier(10))], "healthy"),
+        ("a pool has recovered", &[("eu", Connected(500)), ("eu", FailedEarlier(32))], "healthy"),
         ("idle", &[], "no-data"),
         ("idle, with an old report", &[("eu", Reported(3, Diverted(Errors)))], "no-data"),
         ("failing clients have stopped", &[("eu", FailedEarlier(500))], "no-data"),
