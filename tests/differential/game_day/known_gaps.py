@@ -12,13 +12,7 @@ class Gap(NamedTuple):
     description: str
 
 
-GAPS = [
-    Gap(
-        "pause/|starve/|block/|firewall/",
-        r"doctor-noisy: after \d+ s, (\w+ reports service-degraded: [^;]* get only probes; \w+ serves \d+ %(; |$))+$",
-        "after a hang, a client with little traffic can take over 30 s to return to the recovered region",
-    ),
-]
+GAPS: list[Gap] = []
 
 
 def find_gap(case: str, violation: str) -> Gap | None:
