@@ -105,12 +105,14 @@ impl ApplicationPool {
         if let Some(dialer) = &self.dialer {
             return dialer.0(self.address).await;
         }
-        let until = clock::now() + self.connect_timeout;
-        let mut attempt_timeout = FIRST_CONNECT_TIMEOUT;
+        // Not by the clock, because this proxy may be paused during an attempt.
+        let (mut left, mut attempt_timeout) = (self.connect_timeout, FIRST_CONNECT_TIMEOUT);
         loop {
-            let left = until.saturating_duration_since(clock::now());
             match dial_address(self.address, attempt_timeout.min(left)).await {
-                Err(DialError::TimedOut { .. }) if attempt_timeout < left => attempt_timeout *= 2,
+                Err(DialError::TimedOut { .. }) if attempt_timeout < left => {
+                    left -= attempt_timeout;
+                    attempt_timeout *= 2;
+                }
                 Err(DialError::TimedOut { target, .. }) => {
                     let waited = self.connect_timeout;
                     return Err(DialError::TimedOut { target, waited });

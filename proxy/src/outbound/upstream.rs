@@ -15,6 +15,7 @@ pub(crate) mod replay;
 pub(crate) mod request;
 mod response_body;
 pub(crate) mod sampler;
+pub(crate) mod silence;
 pub(crate) mod stall;
 pub(crate) mod tier_metrics;
 pub(crate) mod timeout;

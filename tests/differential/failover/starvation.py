@@ -1,18 +1,20 @@
-"""A pair of sidecars and a pair of HAProxies, which each run for only 2 % of the time."""
+"""Proxies that run for only a small part of the time."""
 
 import random
 import signal
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from differential.checks import eventually, expect
 from differential.failover.site import Replica, Site, list_failed, load
-from differential.mesh import Daemon, allocate_port
+from differential.mesh import Daemon, Service, Upstream, allocate_port, fetch_page
 
 
-def starve(daemons: tuple[Daemon, Daemon], seed: int) -> None:
+def starve(daemons: Sequence[Daemon], seed: int, share: float = 0.02, gaps: int = 20) -> None:
     draw = random.Random(seed)
-    for gap in (draw.uniform(0.5, 3) for _ in range(20)):
-        for how, seconds in ((signal.SIGSTOP, gap), (signal.SIGCONT, gap / 49)):
+    for gap in (draw.uniform(0.5, 3) for _ in range(gaps)):
+        for how, seconds in ((signal.SIGSTOP, gap), (signal.SIGCONT, gap * share / (1 - share))):
             for daemon in daemons:
                 daemon.process.send_signal(how)
             time.sleep(seconds)
@@ -39,3 +41,34 @@ def check_starved_pair(site: Site, gateways: int) -> None:
     print(f"{gateways=}: {len(failed)} of {len(own)} failed, {executed} ran; HAProxy {len(peer_failed)} of {len(peer)}")
     assert len(failed) / len(own) <= len(peer_failed) / len(peer) + 0.01, set(failed)
     assert executed <= len(own), "requests ran twice"
+
+
+def check_starved_node(site: Site) -> None:
+    """All replicas lack CPU at once, so none is better than the one that has a request."""
+    site.start(at_home=0)
+    replicas = [site.standby, *(site.add_replica("us", f"pay-{number}") for number in range(5))]
+    before = site.standby.requests
+    with load(site.client.outbound, 30) as responses:
+        eventually("a request at each replica", lambda: all(it.requests for it in replicas))
+        starve([it.proxy for it in replicas], seed=3, share=0.1, gaps=12)
+    failed, executed = list_failed(responses), sum(it.requests for it in replicas) - before
+    print(f"{len(failed)} of {len(responses)} failed, {executed} ran")
+    assert not failed, set(failed)
+    assert executed <= 1.1 * len(responses), "many requests ran twice"
+
+
+def check_paused_handshakes(site: Site) -> None:
+    """Both replicas of a service are paused for longer than the first handshake with each may take."""
+    site.start_region("eu")
+    port, upstreams = Replica("eu").port, [Upstream("pay.shop", 80), Upstream("db.shop", 80)]
+    services = [Service("pay", 80, port), Service("db", 80, port, protocol="tcp")]
+    servers = [site.start_proxy("eu", f"pay-{number}", "shop", services=services) for number in range(2)]
+    client = site.start_proxy("eu", "web", "shop", upstreams=upstreams)
+    with ThreadPoolExecutor() as pool:
+        for server in servers:
+            server.process.send_signal(signal.SIGSTOP)
+        responses = pool.map(lambda it: fetch_page(client.upstreams[it], "/"), upstreams)
+        time.sleep(3)
+        for server in servers:
+            server.process.send_signal(signal.SIGCONT)
+        expect("the responses over HTTP and TCP", list(responses), [(200, "eu")] * 2)

@@ -27,6 +27,7 @@ GROUPS: Groups[Site] = {
         "standby-404": partial(routing.check_refusing_standby, by_policy=False),
         "standby-denies": partial(routing.check_refusing_standby, by_policy=True),
         "starved": routing.check_starved_sidecar,
+        "paused-handshakes": starvation.check_paused_handshakes,
         "evidence-off": partial(routing.check_evidence_switched_off, errors=False, latency=False, capacity=False),
         "evidence-ignored": partial(routing.check_evidence_switched_off, mode="ignore"),
         "report-only": partial(routing.check_evidence_switched_off, mode="report"),
@@ -43,7 +44,10 @@ GROUPS: Groups[Site] = {
         "fault": drills.check_fault_without_standby,
         "proof-302": partial(drills.check_proof, status=302),
     },
-    "starvation": {f"starved-pair-{it}": partial(starvation.check_starved_pair, gateways=it) for it in (1, 2)},
+    "starvation": {
+        **{f"starved-pair-{it}": partial(starvation.check_starved_pair, gateways=it) for it in (1, 2)},
+        "starved-node": starvation.check_starved_node,
+    },
     "deployments": {f"deployment-{it}": partial(deployments.check_deployment, seed=it) for it in range(30)},
 }
 

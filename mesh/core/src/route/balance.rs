@@ -176,12 +176,6 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
                 .any(|it| it.is_same_endpoint(endpoint))
     }
 
-    /// Whether any other endpoint is not ejected.
-    pub fn has_alternative(&self, endpoint: &E) -> bool {
-        let mut endpoints = self.tiers.iter().flat_map(|tier| &tier.endpoints);
-        endpoints.any(|other| !other.is_same_endpoint(endpoint) && !other.is_ejected())
-    }
-
     /// Picks an endpoint that is not in `tried`. `key` is the consistent hashing key, if any.
     pub fn pick(&self, key: Option<u64>, tried: &[Arc<E>], avoid: RetryEndpointExclusion) -> Option<&Arc<E>> {
         let was_tried = |endpoint: &E| tried.iter().any(|other| other.is_same_endpoint(endpoint));

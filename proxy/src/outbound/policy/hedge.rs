@@ -16,6 +16,7 @@ use crate::{
         replay::ReplayBody,
         request::{self, UpstreamClient, UpstreamResponse},
         sampler::Sampling,
+        silence::Alternatives,
         timeout::RequestDeadline,
     },
 };
@@ -41,7 +42,7 @@ pub(crate) async fn send_hedged(
 ) -> HedgeOutcome {
     let send_to = async |endpoint: &Arc<RouteEndpoint>| {
         let (body, discard) = (&mut ReplayBody::new(EmptyBody), &mut CollectedResponse::default());
-        let timeouts = (&mut RequestDeadline::default(), per_try, Some(|| true));
+        let timeouts = (&mut RequestDeadline::default(), per_try, Alternatives::Hedge);
         request::send_attempt(client, endpoint, Sampling::Hedged, call, body, timeouts, discard).await
     };
     let mut aborted = pin!(poll_fn(|cx| {

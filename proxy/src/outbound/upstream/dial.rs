@@ -138,6 +138,9 @@ pub(crate) enum UpstreamDialError {
     /// The endpoint refused the connection or failed the TLS handshake.
     #[error("endpoint {0}")]
     Endpoint(String),
+    /// The TLS handshake timed out, and would get more time if the endpoint were dialed again.
+    #[error("endpoint {0}")]
+    Slow(String),
     /// The endpoint's connection pool is full.
     #[error("endpoint {0}: too many requests in flight")]
     Full(String),
@@ -229,7 +232,10 @@ impl UpstreamDialer {
                 Err(HandshakeError::TimedOut(gateway, limit)) => {
                     self.report_unresponsive(upstream, gateway.as_ref(), FailureKind::Connect, began);
                     let reason = format!("{id}: no TLS handshake within {limit:?}");
-                    return Err(UpstreamDialError::Endpoint(reason));
+                    return Err(match self.handshake_timeout(upstream) > limit {
+                        true => UpstreamDialError::Slow(reason),
+                        false => UpstreamDialError::Endpoint(reason),
+                    });
                 }
             }
         }
@@ -347,6 +353,7 @@ impl UpstreamDialer {
         if !self.records_failures {
             return;
         }
+        upstream.stats.record_silence(self.health.started.elapsed());
         self.health.record_failure(&upstream.stats, fault, upstream.has_others);
         if let Some(gateway) = gateway.filter(|gateway| !gateway.stats.has_responded_since(silent_since)) {
             let mut timed_out = gateway.usage.timed_out_endpoints.lock();

@@ -89,6 +89,8 @@ pub(crate) struct EndpointStats {
     pub(crate) load: EndpointLoad,
     /// Time of the last response, in microseconds since the proxy started.
     responded_at: AtomicU64,
+    /// The same for the last ping or handshake that timed out.
+    silent_at: AtomicU64,
     /// Whether the endpoint is ejected. Like `has_errors`, a copy of the state in `health` for
     /// lock-free reads on the request path.
     ejected: AtomicBool,
@@ -153,6 +155,15 @@ impl EndpointStats {
     pub(crate) fn record_activity(&self, now: MonotonicTime) {
         self.responded_at
             .store(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_silence(&self, now: MonotonicTime) {
+        self.silent_at
+            .store(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    pub(crate) fn was_silent_since(&self, then: MonotonicTime) -> bool {
+        Duration::from_micros(self.silent_at.load(Ordering::Relaxed)) > then
     }
 
     /// Restores an endpoint that was ejected for a failure that was not its own.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::FutureExt;
 use http::{HeaderMap, StatusCode, header::CONTENT_LENGTH, response};
 use mesh::{
     ops::format_error_chain,
@@ -21,6 +21,7 @@ use mesh::{
 };
 
 use super::{
+    dial::UpstreamDialError,
     endpoint::RouteEndpoint,
     health::{HealthTracker, InFlightGuard},
     outcome::{self, AttemptError},
@@ -29,6 +30,7 @@ use super::{
     replay::ReplayBody,
     response_body::WatchedResponseBody,
     sampler::{SampledAttempt, Sampling},
+    silence::{Alternatives, wait_for_alternative},
     timeout::RequestDeadline,
 };
 use crate::{
@@ -44,8 +46,6 @@ use crate::{
     telemetry::WaitingGuard,
 };
 
-/// A server that was only paused responds on its old connections within this time of accepting a new one.
-const RESUME_TIME: Duration = Duration::from_millis(100);
 /// How often to check whether a new connection supports upgrades.
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -143,15 +143,14 @@ impl UpstreamResponse {
     }
 }
 
-/// Sends a request to one endpoint. A connection that has become unresponsive is given up only for another endpoint or
-/// a connection that works, since a paused server may still respond. `has_alternative` is `None` for the last attempt.
+/// Sends a request to one endpoint.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
     endpoint: &RouteEndpoint,
     sampling: Sampling,
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
-    (deadline, per_try, has_alternative): (&mut RequestDeadline, Option<Duration>, Option<impl Fn() -> bool>),
+    (deadline, per_try, alternatives): (&mut RequestDeadline, Option<Duration>, Alternatives<'_>),
     respond: &mut impl ResponseWriter,
 ) -> Result<UpstreamResponse, AttemptError> {
     let upstream = &endpoint.upstream;
@@ -160,8 +159,13 @@ pub(crate) async fn send_attempt(
     let reason = |text: &str| format!("endpoint {}: {text}", upstream.endpoint.id);
     let mut has_reconnected = false;
     let (lease, mut response, mut to, is_upgrade) = loop {
-        let lease = endpoint.pools[client.at].acquire(&client.pool, upstream).await;
-        let lease = lease.map_err(|fault| AttemptError::Unprocessed(fault.to_string()))?;
+        let lease = match endpoint.pools[client.at].acquire(&client.pool, upstream).await {
+            Ok(lease) => lease,
+            Err(UpstreamDialError::Slow(_)) if !alternatives.exist(endpoint) => {
+                Box::pin(redial(client, endpoint, deadline, request.is_end_stream())).await?
+            }
+            Err(error) => return Err(AttemptError::Unprocessed(error.to_string())),
+        };
         let timeout = client.settings.load().connect_timeout;
         let is_upgrade = call.upgrade.is_some() && lease.transport().keeps_upgrade_method(&call.head.method);
         if is_upgrade && !Box::pin(wait_for_upgrade_support(&lease, timeout)).await {
@@ -188,26 +192,23 @@ pub(crate) async fn send_attempt(
     };
     let mut per_try_deadline = per_try.map(|limit| RequestDeadline::new(limit, &HeaderMap::new()));
     let can_fail_over = call.head.method.is_idempotent() && call.upgrade.is_none();
+    let mut has_outwaited_silence = false;
     let result = {
         let transport = lease.transport();
         let mut is_uploading = !request.is_end_stream() && sampling != Sampling::Queued;
         let (mut unresponsive, mut has_changed) = (std::pin::pin!(transport.wait_unresponsive()), false);
-        let mut other_path = None;
+        let mut alternative = None;
         let stop = |cx: &mut Context<'_>, request: &ReplayBody<_>, is_uploaded| {
             // Polled only for its wake-up, and never after it has completed.
             has_changed = has_changed || can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
             if !transport.status().is_unresponsive() {
-                other_path = None;
-            } else if can_fail_over
-                && request.can_replay()
-                && let Some(has_alternative) = &has_alternative
-                && (has_alternative()
-                    || other_path
-                        .get_or_insert_with(|| wait_for_other_path(client, endpoint))
-                        .poll_unpin(cx)
-                        .is_ready())
-            {
-                return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
+                alternative = None;
+            } else if can_fail_over && request.can_replay() {
+                let wait = || wait_for_alternative(&client.pool, client.at, endpoint, alternatives);
+                if alternative.get_or_insert_with(wait).poll_unpin(cx).is_ready() {
+                    return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
+                }
+                has_outwaited_silence = true;
             }
             let is_uploaded = is_uploaded || call.upgrade.is_some();
             // During an upload, each wake-up means that a part has moved.
@@ -262,27 +263,27 @@ pub(crate) async fn send_attempt(
         sample,
     };
     response.record_headers(client.health(), endpoint, sampling, began);
+    if has_outwaited_silence && response.result.outcome() == AttemptOutcome::Succeeded {
+        // It was only paused, and no other did better. Its ejection would put its load on others that are just as weak.
+        upstream.stats.uneject();
+        client.health().wake.notify_one();
+    }
     Ok(response)
 }
 
-/// Returns once a new connection reaches an endpoint whose old one is unresponsive, as when its gateway has died.
-fn wait_for_other_path<'a>(client: &'a UpstreamClient, endpoint: &'a RouteEndpoint) -> BoxFuture<'a, ()> {
-    Box::pin(async move {
-        let (pool, upstream) = (&endpoint.pools[client.at], &endpoint.upstream);
-        if upstream.gateways.len() < 2 {
-            return std::future::pending().await;
+/// Dials an endpoint again that may only be starved. It now gets the longer timeout of a last resort.
+async fn redial(
+    client: &UpstreamClient,
+    endpoint: &RouteEndpoint,
+    deadline: &mut RequestDeadline,
+    is_uploaded: bool,
+) -> Result<ConnectionLease, AttemptError> {
+    tokio::select! {
+        lease = endpoint.pools[client.at].acquire(&client.pool, &endpoint.upstream) => {
+            lease.map_err(|error| AttemptError::Unprocessed(error.to_string()))
         }
-
-        // A connection that is open already may be just as silent.
-        let since = client.health().started.elapsed();
-        while !upstream.stats.has_responded_since(since) && pool.connect(&client.pool, upstream).await.is_err() {
-            tokio::time::sleep(client.pool.dialer.timeout(upstream)).await;
-        }
-        // In steps, because this proxy may be paused too.
-        for _ in 0..10 {
-            tokio::time::sleep(RESUME_TIME / 10).await;
-        }
-    })
+        limit = std::future::poll_fn(|cx| deadline.poll(cx, is_uploaded)) => Err(AttemptError::TimedOut(limit)),
+    }
 }
 
 /// Classifies a stream error by whether the request may have been processed.

@@ -31,6 +31,7 @@ use crate::{
             outcome::{self, AttemptError},
             replay::ReplayBody,
             request::{self, UpstreamResponse},
+            silence::Alternatives,
             timeout::RequestDeadline,
         },
     },
@@ -231,11 +232,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
         }
         let (balancer, has_retry) = (&self.router.route.balancer, self.attempts.sequence.attempts_left() > 1);
-        let has_alternative = has_retry.then_some(|| balancer.has_alternative(endpoint));
-        let (client, timeouts) = (
-            &self.router.local.upstream,
-            (&mut self.deadline, per_try, has_alternative),
-        );
+        let alternatives = match has_retry {
+            true => Alternatives::Route(balancer),
+            false => Alternatives::None,
+        };
+        let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try, alternatives));
         let sampling = self.attempts.sampling();
         let may_leave = self.body.is_end_stream() && self.limiter.is_read && has_retry;
         tokio::select! {

@@ -41,6 +41,7 @@ use crate::{
             endpoint::RouteEndpoint,
             health::InFlightGuard,
             sampler::SampledAttempt,
+            silence::Alternatives,
         },
     },
     telemetry::AcceptedConnection,
@@ -171,7 +172,15 @@ impl<'a> TunnelConnector<'a> {
         sequence.tried.push(Arc::clone(&endpoint));
         let began = self.shared.health.started.elapsed();
         let in_flight = endpoint.upstream.stats.begin_request();
-        match dial_tunnel(self.shared, self.route, &endpoint, alpn).await {
+        let has_alternative =
+            || self.attempts.sequence.attempts_left() > 0 && Alternatives::Route(&self.route.balancer).exist(&endpoint);
+        let dialed = match dial_tunnel(self.shared, self.route, &endpoint, alpn).await {
+            Err(UpstreamDialError::Slow(_)) if !has_alternative() => {
+                Box::pin(dial_tunnel(self.shared, self.route, &endpoint, alpn)).await
+            }
+            dialed => dialed,
+        };
+        match dialed {
             Ok(stream) => {
                 let (health, sampling) = (&self.shared.health, self.attempts.sampling());
                 let sampler = self.expects_response.then_some(&endpoint.sampler);
