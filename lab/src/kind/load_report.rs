@@ -145,12 +145,6 @@ impl LoadReport {
     fn slowest_ms(&self) -> u64 {
         self.intervals.iter().map(|it| it.slowest_ms).max().unwrap_or(0)
     }
-
-    /// The summary without the backends.
-    pub(super) fn totals(&self) -> String {
-        let (requests, failed, slowest) = (self.requests(), self.failed(), self.slowest_ms());
-        format!("{requests} requests, {failed} failed, slowest {slowest} ms")
-    }
 }
 
 impl fmt::Display for LoadReport {
@@ -159,7 +153,11 @@ impl fmt::Display for LoadReport {
         for (name, count) in self.intervals.iter().flat_map(|interval| &interval.responses) {
             *responses.entry(name).or_default() += count;
         }
-        write!(f, "{}, answered by", self.totals())?;
+        let (requests, failed, slowest) = (self.requests(), self.failed(), self.slowest_ms());
+        write!(
+            f,
+            "{requests} requests, {failed} failed, slowest {slowest} ms, answered by"
+        )?;
         for (name, count) in responses {
             write!(f, " {name} ({count})")?;
         }

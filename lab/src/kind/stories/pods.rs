@@ -52,8 +52,7 @@ pub(super) fn add_pods(story: &StoryRun<'_>) -> CliResult {
         PROPAGATION_MS_MAX,
         &report,
         &format!(
-            "{PODS} new pods in {there}, each called from {here} at most {slowest} ms after it was ready: {}",
-            report.totals()
+            "{PODS} new pods in {there}, each called from {here} at most {slowest} ms after it was ready: {report}"
         ),
     );
     Ok(())
