@@ -94,16 +94,6 @@ impl PlannedTier {
     }
 }
 
-/// `docs/design/failover.md` draws the transitions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum TierPhase {
-    #[default]
-    InUse,
-    /// It gets only probes, or the first half of its ramp.
-    Diverted,
-    Returning,
-}
-
 /// The time in which a tier was diverted, with its relapses.
 #[derive(Clone, Copy, Debug)]
 struct Diversion {
@@ -119,7 +109,6 @@ struct Diversion {
 #[derive(Clone, Debug, Default)]
 pub(super) struct TierState {
     pub(super) steering: TierSteering,
-    pub(super) phase: TierPhase,
     pub(super) history: OutcomeHistory,
     pub(super) estimate: TierEstimate,
     pub(super) usual_refusals: ClientErrorRate,
@@ -221,8 +210,9 @@ impl TierState {
         (is_current && self.has_no_alternative).then_some(cause)
     }
 
+    /// When its diversion began, until all of its traffic has returned.
     pub(super) fn diverted_since(&self) -> Option<MonotonicTime> {
-        Some(self.diversion.filter(|_| self.phase != TierPhase::InUse)?.began)
+        Some(self.diversion.filter(|_| self.steering.keep < 1.0)?.began)
     }
 
     /// How much longer it stays diverted at least. `None` if it is not diverted.
@@ -234,12 +224,12 @@ impl TierState {
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
         let is_partial = self.failing_since.is_some() && !self.estimate.is_down();
-        let needed = match is_partial && self.phase != TierPhase::Diverted {
+        let needed = match is_partial && self.steering.diverted.is_none() {
             true => PARTIAL_FAILURE_PROBABILITY,
             false => DIVERT_PROBABILITY,
         };
         let since = self.problem_since(now).filter(|_| worse >= needed)?;
-        if let Some(diversion) = self.diversion.as_mut().filter(|_| self.phase == TierPhase::Diverted) {
+        if let Some(diversion) = self.diversion.as_mut().filter(|_| self.steering.diverted.is_some()) {
             diversion.confirmed = now;
             self.steering.diverted = Some(self.cause());
             return None;
@@ -257,7 +247,6 @@ impl TierState {
             relapses,
             held_until: now + hold.min(HOLD_MAX.max(pace.hold)),
         });
-        self.phase = TierPhase::Diverted;
         (self.steering.keep, self.steering.diverted) = (0.0, Some(self.cause()));
         self.steering.diverted
     }
@@ -288,7 +277,7 @@ impl TierState {
         pace: &RampConfig,
         UpdateTime { elapsed, now }: UpdateTime,
     ) -> bool {
-        let Some(diversion) = self.diversion.filter(|_| self.phase != TierPhase::InUse) else {
+        let Some(diversion) = self.diversion.filter(|_| self.steering.keep < 1.0) else {
             return false;
         };
         let is_held = now < diversion.held_until && !is_needed;
@@ -306,13 +295,6 @@ impl TierState {
         } else {
             (1.0 - worse).max(self.warm_up_share(now))
         });
-        if has_recovered {
-            self.phase = if reachable < 1.0 {
-                TierPhase::Returning
-            } else {
-                TierPhase::InUse
-            };
-        }
         has_recovered && self.steering.diverted.take().is_some()
     }
 }

@@ -4,10 +4,7 @@ use super::{OutcomeController, OutcomeEvent};
 use crate::route::{
     RampConfig, TierKey,
     eject::MonotonicTime,
-    outcome::{
-        RequestKind,
-        tier::{TierPhase, UpdateTime},
-    },
+    outcome::{RequestKind, tier::UpdateTime},
 };
 
 /// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
@@ -40,7 +37,7 @@ impl OutcomeController {
                 state.postpone_warm_up(now);
             }
             let has_problem = state.problem_since(now).is_some();
-            if !has_problem && state.phase == TierPhase::InUse {
+            if !has_problem && state.diverted_since().is_none() {
                 state.has_no_alternative = false;
                 continue;
             }
