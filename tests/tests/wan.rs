@@ -275,7 +275,7 @@ fn rejections_without_overload_delay_no_other_request() {
 fn client_errors_count_only_where_they_are_unusual() {
     let _core = reserve_cores(1);
     let names = "standby-404 standby-401 standby-429 standby-not-found standby-more-404 usual-404 replica-404 client-404 \
-        standby-404-long-hang standby-denies-overflow replica-cancelled";
+        standby-404-long-hang standby-denies-overflow replica-cancelled standby-302 usual-302";
     names.split(' ').for_each(|name| assert_simulated(&find_scenario(name)));
 }
 

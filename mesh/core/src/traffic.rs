@@ -141,7 +141,7 @@ pub struct RequestStats {
     /// The requests that did not fail, but got a [client error](RequestResult::is_client_error).
     #[serde(skip)]
     pub client_errors: u32,
-    /// The requests that got a [redirect](RequestResult::is_redirect). Only drills compare them.
+    /// The requests that got a [redirect](RequestResult::is_redirect).
     #[doc(hidden)]
     #[serde(skip)]
     pub redirects: u32,

@@ -42,6 +42,10 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .check(FailedPercent.at_most(percent))
     };
     let usual = |behavior| with_not_found(0.3, behavior);
+    let redirecting = |delay_ms| Behavior {
+        delay_ms,
+        ..refusing(302, 2)
+    };
     let rejecting = Behavior {
         http_status: 503,
         fails_at_once: true,
@@ -68,6 +72,17 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             refusing(401, 16),
             17.0,
         ),
+        stays(
+            "standby-302",
+            "eu fails 15 %; us has only 302",
+            failing(0.15),
+            refusing(302, 2),
+            17.0,
+        ),
+        two_regions("usual-302", "eu has only 302, and slows to 400 ms; us has only 404", 30)
+            .with(|s| s.behaviors = [redirecting(20), refusing(404, 5), Behavior::HEALTHY])
+            .at(0, Behave(In(Eu), redirecting(400)))
+            .check(PercentOutside(Eu).at_most(1.0)),
         stays(
             "standby-429",
             "eu fails 15 %; us has only 429",

@@ -90,8 +90,8 @@ pub struct RegionEvidence {
 }
 
 impl ServiceEvidence {
-    /// Counts as failed the client errors of other regions that exceed those of the clients' own. If that region has the
-    /// service but responds to nothing, they count where no request is served.
+    /// Counts as failed the client errors and redirects of other regions that exceed those of the clients' own. If that region has the
+    /// service but responds to nothing, client errors count where no request is served.
     pub(super) fn fail_unusual_client_errors(&mut self) {
         let own = self.regions.get(&self.own_region).filter(|it| it.is_origin);
         let Some(usual) = own.map(|it| it.local.clone()) else {
@@ -103,6 +103,8 @@ impl ServiceEvidence {
                 _ => region.local.excess_client_errors(std::iter::once(&usual)),
             };
             region.local.fail_client_errors(part.unwrap_or(0.0));
+            let part = region.local.excess_redirects(std::iter::once(&usual));
+            region.local.fail_redirects(part.unwrap_or(0.0));
         }
     }
 

@@ -20,6 +20,7 @@ enum Fact {
     Failed(u32, &'static str),
     /// This many of those served were 4xx responses.
     ClientErrors(u32),
+    Redirects(u32),
     FailedEarlier(u32),
     FailedForPeers(u32),
     Waiting(u32),
@@ -77,6 +78,7 @@ fn build_evidence(facts: &[(&str, Fact)]) -> ServiceEvidence {
             Served(count, ms) => region.local.times.add_to_bucket(bucket_index(ms * 1_000), count),
             Failed(count, reason) => fail(&mut region.local, count, reason),
             ClientErrors(count) => region.local.client_errors = count,
+            Redirects(count) => region.local.redirects = count,
             FailedEarlier(count) => fail(&mut region.earlier, count, "500"),
             FailedForPeers(count) => fail(&mut region.remote, count, "500"),
             Waiting(count) => region.local.waiting.overdue = count,
@@ -259,4 +261,13 @@ fn client_errors_are_failures_only_where_they_are_unusual() {
         success(&[("eu", NeverDefined), ("us", REMOTE), ("us", only)]),
         Some(100.0)
     );
+}
+
+#[test]
+fn redirects_are_failures_only_where_they_are_unusual() {
+    for (at_home, percent) in [(0, 50.0), (1_000, 100.0)] {
+        let (usual, only) = (Fact::Redirects(at_home), Fact::Redirects(1_000));
+        let facts = [("eu", ALL), ("eu", usual), ("us", REMOTE), ("us", only)];
+        assert_eq!(assess_service(build_evidence(&facts)).success_percent, Some(percent));
+    }
 }

@@ -15,6 +15,7 @@ use std::{
 
 use proto::registry::v1 as pb;
 
+use self::refusals::RefusalClass;
 use super::{
     history::{EndpointHistories, OutcomeHistory},
     judge::{Judge, Judgment, StallTimeouts},
@@ -183,7 +184,8 @@ impl OutcomeController {
         now: MonotonicTime,
     ) -> Vec<OutcomeEvent> {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.updated_at, now));
-        self.count_unusual_refusals(elapsed);
+        self.count_unusual_refusals(RefusalClass::ClientError, elapsed);
+        self.count_unusual_refusals(RefusalClass::Redirect, elapsed);
         let histories = self.merge_pool(pool, now);
         let all = OutcomeHistory::sum(histories.values());
         let pooled_rate = f64::from(all.within(POOLED_RATE_TIME).total()) / POOLED_RATE_TIME.as_secs_f64();

@@ -28,8 +28,9 @@ pub(super) struct OutcomeCounts {
     pub(super) stalled: f32,
     pub(super) prompt: f32,
     pub(super) late: f32,
-    /// The successes that were client errors. Only those that come to count as failed are pooled.
+    /// The successes that were client errors and redirects. Only those that come to count as failed are pooled.
     pub(super) client_errors: f32,
+    pub(super) redirects: f32,
     /// The attempts that the server's proxy denied. They are neither successes nor losses by themselves.
     pub(super) denied: f32,
 }
@@ -52,6 +53,7 @@ impl OutcomeCounts {
             prompt: operation(self.prompt, other.prompt),
             late: operation(self.late, other.late),
             client_errors: operation(self.client_errors, other.client_errors),
+            redirects: operation(self.redirects, other.redirects),
             denied: operation(self.denied, other.denied),
         }
     }

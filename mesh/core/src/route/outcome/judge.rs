@@ -209,18 +209,17 @@ impl Judge<'_> {
                     *field(counts) += 1.0;
                 }
             };
+            if sample.outcome == AttemptOutcome::Succeeded {
+                count(age, |it| &mut it.succeeded);
+            }
             match sample.outcome {
-                AttemptOutcome::Succeeded if sample.is_refused && self.evidence.errors => {
-                    count(age, |it| &mut it.succeeded);
-                    count(age, |it| &mut it.client_errors);
-                }
-                AttemptOutcome::Ignored if sample.is_refused && self.evidence.errors => count(age, |it| &mut it.denied),
-                AttemptOutcome::Succeeded => count(age, |it| &mut it.succeeded),
-                AttemptOutcome::Failed if self.evidence.errors => count(age, |it| &mut it.failed),
-                AttemptOutcome::Rejected if self.evidence.errors && self.was_processed(sample) => {
-                    count(age, |it| &mut it.failed)
-                }
-                AttemptOutcome::Rejected if self.evidence.errors => count(age, |it| &mut it.rejected),
+                _ if !self.evidence.errors => {}
+                AttemptOutcome::Succeeded if sample.is_refused => count(age, |it| &mut it.client_errors),
+                AttemptOutcome::Succeeded if sample.is_redirect => count(age, |it| &mut it.redirects),
+                AttemptOutcome::Ignored if sample.is_refused => count(age, |it| &mut it.denied),
+                AttemptOutcome::Failed => count(age, |it| &mut it.failed),
+                AttemptOutcome::Rejected if self.was_processed(sample) => count(age, |it| &mut it.failed),
+                AttemptOutcome::Rejected => count(age, |it| &mut it.rejected),
                 _ => {}
             }
             if !self.evidence.latency || sample.outcome != AttemptOutcome::Succeeded && !is_unanswered(sample) {

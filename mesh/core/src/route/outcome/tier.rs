@@ -111,7 +111,7 @@ pub(super) struct TierState {
     pub(super) steering: TierSteering,
     pub(super) history: OutcomeHistory,
     pub(super) estimate: TierEstimate,
-    pub(super) usual_refusals: ClientErrorRate,
+    pub(super) usual_refusals: [ClientErrorRate; 2],
     /// Several of its endpoints fail requests, or its only one does. Ejecting them would only move the errors.
     pub(super) has_shared_errors: bool,
     /// One of its endpoints serves requests and loses none.

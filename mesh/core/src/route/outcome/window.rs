@@ -37,6 +37,7 @@ pub(crate) struct Sample {
     pub(crate) is_learned: bool,
     /// The application responded with a client error, or its proxy denied the request.
     pub(crate) is_refused: bool,
+    pub(crate) is_redirect: bool,
 }
 
 impl Sample {
@@ -65,10 +66,11 @@ impl SampleId {
         self.sample.is_learned = true;
     }
 
-    /// Notes a client error or a denial, which counts only in comparison with other endpoints.
+    /// Notes a client error, a redirect or a denial, which counts only in comparison with other endpoints.
     #[doc(hidden)]
     pub fn record_result(&mut self, result: RequestResult) {
         self.sample.is_refused = result.is_client_error() || result.reason.is_some_and(Reason::is_denial);
+        self.sample.is_redirect = result.is_redirect();
     }
 
     fn end_wait(&mut self, now: MonotonicTime) {
@@ -96,6 +98,7 @@ impl OutcomeWindow {
             phase: AttemptPhase::Response,
             is_learned: false,
             is_refused: false,
+            is_redirect: false,
         })
     }
 

@@ -1,4 +1,4 @@
-//! Finds the places that refuse requests which others serve, with client errors or denials. Requests are spread at
+//! Finds the places that refuse requests which others serve, with client errors, denials or redirects. Requests are spread at
 //! random, so in the same span of time all places get the same kinds, and the same share of bad ones. Deterministic, no I/O.
 
 use super::OutcomeController;
@@ -22,24 +22,24 @@ const USUAL_RESPONSES: f64 = 200.0;
 
 impl OutcomeController {
     /// Counts as failed what other tiers refuse beyond the rate of the preferred one. That tier's own refusals move nothing.
-    pub(super) fn count_unusual_refusals(&mut self, elapsed: Duration) {
+    pub(super) fn count_unusual_refusals(&mut self, class: RefusalClass, elapsed: Duration) {
         let mut preferred = None;
         for (tier, state) in &mut self.tiers {
             let endpoints = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
             let history = OutcomeHistory::sum(endpoints.map(|it| &it.judgment.history));
             let Some((preferred, usual)) = &preferred else {
-                state.usual_refusals = update_usual(state.usual_refusals, &history, elapsed);
-                preferred = Some((history, state.usual_refusals)).filter(|(_, usual)| usual.responses >= 1.0);
+                let usual = &mut state.usual_refusals[class as usize];
+                *usual = update_usual(class, *usual, &history, elapsed);
+                preferred = Some((history, *usual)).filter(|(_, usual)| usual.responses >= 1.0);
                 continue;
             };
-            let Some((oldest, part)) = find_excess(&history, preferred, *usual) else {
+            let Some((oldest, part)) = find_excess(class, &history, preferred, *usual) else {
                 continue;
             };
             for (id, _) in &tier.endpoints {
                 let endpoint = self.endpoints.get_mut(id).into_iter();
                 for counts in endpoint.flat_map(|it| &mut it.judgment.history.0[..=oldest]) {
-                    fail_client_errors(counts, part as f32);
-                    counts.failed += counts.denied * part as f32;
+                    class.fail(counts, part as f32);
                 }
             }
         }
@@ -73,7 +73,10 @@ impl OutcomeController {
         let histories = Vec::from_iter(in_use.map(|(id, endpoint)| {
             let mut history = endpoint.judgment.history.clone();
             history.0[oldest..].fill(OutcomeCounts::default());
-            history.0.iter_mut().for_each(|counts| fail_client_errors(counts, 1.0));
+            for counts in &mut history.0 {
+                counts.denied = 0.0;
+                RefusalClass::ClientError.fail(counts, 1.0);
+            }
             cleared_at
                 .into_iter()
                 .for_each(|at| history.clear_from(now.saturating_sub(at)));
@@ -87,27 +90,48 @@ impl OutcomeController {
     }
 }
 
-fn refusals(counts: OutcomeCounts) -> ClientErrorRate {
-    ClientErrorRate {
-        errors: (counts.client_errors + counts.denied).into(),
-        responses: (counts.succeeded + counts.denied).into(),
+/// As in drills, each is compared by itself: a service that usually redirects is broken where it has only 404.
+#[derive(Clone, Copy)]
+pub(super) enum RefusalClass {
+    ClientError,
+    Redirect,
+}
+
+impl RefusalClass {
+    fn rate(self, counts: OutcomeCounts) -> ClientErrorRate {
+        ClientErrorRate {
+            errors: match self {
+                Self::ClientError => (counts.client_errors + counts.denied).into(),
+                Self::Redirect => counts.redirects.into(),
+            },
+            responses: (counts.succeeded + counts.denied).into(),
+        }
+    }
+
+    fn fail(self, counts: &mut OutcomeCounts, part: f32) {
+        let (refused, denied) = match self {
+            Self::ClientError => (&mut counts.client_errors, counts.denied),
+            Self::Redirect => (&mut counts.redirects, 0.0),
+        };
+        counts.succeeded -= *refused * part;
+        counts.failed += (*refused + denied) * part;
+        *refused -= *refused * part;
     }
 }
 
-fn fail_client_errors(counts: &mut OutcomeCounts, part: f32) {
-    let failed = counts.client_errors * part;
-    counts.client_errors -= failed;
-    counts.succeeded -= failed;
-    counts.failed += failed;
-}
-
 /// The rate of a tier's latest responses. The earlier one fades slowly, because a hang pushes them out of the windows.
-fn update_usual(earlier: ClientErrorRate, history: &OutcomeHistory, elapsed: Duration) -> ClientErrorRate {
-    let enough = history
-        .cumulative()
-        .map(refusals)
-        .find(|it| it.responses >= USUAL_RESPONSES);
-    let (all, left) = (refusals(history.total()), (-elapsed.div_duration_f64(TAIL_TIME)).exp());
+fn update_usual(
+    class: RefusalClass,
+    earlier: ClientErrorRate,
+    history: &OutcomeHistory,
+    elapsed: Duration,
+) -> ClientErrorRate {
+    let mut rates = history.cumulative().map(|it| class.rate(it));
+    let enough = rates.find(|it| it.responses >= USUAL_RESPONSES);
+    let (all, left) = (
+        class.rate(history.total()),
+        (-elapsed.div_duration_f64(TAIL_TIME)).exp(),
+    );
     let faded = ClientErrorRate {
         errors: earlier.errors * left,
         responses: earlier.responses * left,
@@ -116,14 +140,19 @@ fn update_usual(earlier: ClientErrorRate, history: &OutcomeHistory, elapsed: Dur
 }
 
 /// The oldest period of the longest span in which a tier has refused too much, and the part of its refusals that are losses.
-fn find_excess(tier: &OutcomeHistory, preferred: &OutcomeHistory, usual: ClientErrorRate) -> Option<(usize, f64)> {
+fn find_excess(
+    class: RefusalClass,
+    tier: &OutcomeHistory,
+    preferred: &OutcomeHistory,
+    usual: ClientErrorRate,
+) -> Option<(usize, f64)> {
     let spans = tier.cumulative().zip(preferred.cumulative()).enumerate();
-    let spans = spans.filter(|(period, _)| refusals(tier.0[*period]).errors > 0.0);
+    let spans = spans.filter(|(period, _)| class.rate(tier.0[*period]).errors > 0.0);
     let excesses = spans.filter_map(|(period, (own, preferred))| {
-        let (own, usual) = (refusals(own), usual.max(refusals(preferred)));
+        let (own, usual) = (class.rate(own), usual.max(class.rate(preferred)));
         // A quiet client could never show a significant difference.
         let serves_nothing =
-            own == refusals(tier.total()) && own.share() >= 1.0 && usual.share().powf(own.errors) < 0.1;
+            own == class.rate(tier.total()) && own.share() >= 1.0 && usual.share().powf(own.errors) < 0.1;
         // A tier that refuses everything is as bad as one that fails everything, whatever share is usual.
         let part = || Some(own.excess_over(usual)? / (1.0 - usual.share()));
         Some((
