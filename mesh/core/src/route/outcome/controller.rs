@@ -272,26 +272,20 @@ impl OutcomeController {
     #[must_use]
     pub fn moved_cause(&self, tier: &LocalityTier) -> Option<DegradedCause> {
         let is_left = tier.share < tier.planned_share / 4.0;
-        let lasting = || {
-            self.state(&tier.key)
-                .filter(|_| is_left)?
-                .lasting_cause(self.updated_at)
-        };
+        let state = self.state(&tier.key);
+        let lasting = || state.filter(|_| is_left)?.lasting_cause(self.updated_at);
+        let cause = tier.steering.diverted.or_else(lasting)?;
         // A trial counts as stalled long before a poll would end.
-        let is_doubtful =
-            |cause| cause == DegradedCause::Stalled && tier.planned_share <= 0.0 && self.may_have_long_polls();
-        tier.steering
-            .diverted
-            .or_else(lasting)
-            .filter(|cause| !is_doubtful(*cause))
+        let trials = state.filter(|_| cause == DegradedCause::Stalled && tier.planned_share <= 0.0);
+        (!trials.is_some_and(|it| self.may_be_long_polls(&it.history))).then_some(cause)
     }
 
-    /// Whether some requests are late in a tier that keeps its traffic, and is neither slow nor full.
-    fn may_have_long_polls(&self) -> bool {
+    /// Whether `trials` stall about as often as requests are late in a tier that keeps its traffic, and is neither slow nor full.
+    fn may_be_long_polls(&self, trials: &OutcomeHistory) -> bool {
         self.tiers.iter().any(|(tier, state)| {
             tier.share > 0.0
                 && state.steering.diverted.is_none()
-                && state.history.within(REPORT_TIME).late > 0.0
+                && state.history.explains_stalls_of(trials, REPORT_TIME)
                 && state.estimate.slow() < 0.5
                 && !state.is_shedding(self.updated_at)
         })

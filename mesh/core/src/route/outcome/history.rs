@@ -9,7 +9,7 @@ use std::{
 
 use proto::registry::v1 as pb;
 
-use crate::model::EndpointId;
+use crate::{model::EndpointId, traffic::client_errors::ClientErrorRate};
 
 /// Each period ends 1.4 times as far back as the one before, from [`FIRST_PERIOD`] to about six minutes.
 pub(super) const PERIODS: usize = 27;
@@ -98,6 +98,19 @@ impl OutcomeHistory {
     /// Sums the periods up to the one of `age`.
     pub(super) fn within(&self, age: Duration) -> OutcomeCounts {
         self.cumulative().take(period_of(age) + 1).last().unwrap_or_default()
+    }
+
+    /// Whether attempts within `age` were late, and not clearly less often than those of `other` have stalled in the same time.
+    pub(super) fn explains_stalls_of(&self, other: &Self, age: Duration) -> bool {
+        let rate = |bad: f32, good: f32| ClientErrorRate {
+            errors: bad.into(),
+            responses: (bad + good).into(),
+        };
+        let mut spans = self.cumulative().zip(other.cumulative()).zip(other.0);
+        let is_excess = spans.any(|((own, other), oldest)| {
+            oldest.stalled > 0.0 && rate(other.stalled, other.succeeded).exceeds(rate(own.late, own.prompt), 1.0)
+        });
+        self.within(age).late > 0.0 && !is_excess
     }
 
     /// Sums the newest periods that have this many attempts, or else those of half a minute.

@@ -141,7 +141,7 @@ fn long_polls_that_begin_everywhere_eject_no_endpoint() {
 #[test]
 fn stalled_trials_are_not_reported_beside_long_polls() {
     let mut standby = TestMesh::new("eu-a us-a").plan().tiers.remove(1);
-    standby.steering.diverted = Some(DegradedCause::Stalled);
+    (standby.key, standby.steering.diverted) = (tier_key(1), Some(DegradedCause::Stalled));
     for (polls, planned_share, is_reported) in [(0.2, 0.0, false), (0.2, 0.01, true), (0.0, 0.0, true)] {
         let run = simulate(0, 100.0, 7, u64::MAX, |request| match request.ms {
             2_000.. if request.random < polls => (8_000, AttemptOutcome::Succeeded),
@@ -153,6 +153,33 @@ fn stalled_trials_are_not_reported_beside_long_polls() {
             is_reported,
             "{polls}, {planned_share}"
         );
+    }
+}
+
+#[test]
+fn stalled_trials_are_reported_only_if_home_has_far_fewer_late_responses() {
+    let mut standby = TestMesh::new("eu-a us-a").plan().tiers.remove(1);
+    (standby.key, standby.steering.diverted) = (tier_key(1), Some(DegradedCause::Stalled));
+    for seed in 0..SEEDS {
+        let hung = simulate(seed, 100.0, 20, TIMEOUT_MS, |request| match request.ms {
+            _ if request.tier > 0 => HANG,
+            _ if request.random > 0.99 => (200, AttemptOutcome::Succeeded),
+            ONSET_MS.. => with_errors(0.2, request),
+            _ => FAST,
+        });
+        assert!(hung.controller.moved_cause(&standby).is_some(), "seed {seed}");
+
+        for seconds in [13, 15, 20] {
+            let polled = simulate(seed, 100.0, seconds, u64::MAX, |request| match request.ms {
+                ONSET_MS.. if request.random < 0.2 => (8_000, AttemptOutcome::Succeeded),
+                _ => FAST,
+            });
+            assert_eq!(
+                polled.controller.moved_cause(&standby),
+                None,
+                "seed {seed}, {seconds} s"
+            );
+        }
     }
 }
 
