@@ -6,7 +6,8 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from differential.checks import eventually, expect
+from differential.checks import call, eventually, expect
+from differential.edge.objects import build_object
 from differential.failover.site import Replica, Site, list_failed, load
 from differential.mesh import Daemon, Service, Upstream, allocate_port, fetch_page
 
@@ -61,14 +62,18 @@ def check_paused_handshakes(site: Site) -> None:
     """Both replicas of a service are paused for longer than the first handshake with each may take."""
     site.start_region("eu")
     port, upstreams = Replica("eu").port, [Upstream("pay.shop", 80), Upstream("db.shop", 80)]
-    services = [Service("pay", 80, port), Service("db", 80, port, protocol="tcp")]
+    services = [Service("pay", 80, port), Service("db", 80, port, protocol="tcp"), Service("cart", 80, port)]
     servers = [site.start_proxy("eu", f"pay-{number}", "shop", services=services) for number in range(2)]
+    site.start_proxy("eu", "sorry", "shop", services=[Service("sorry", 80, Replica("sorry").port)])
+    policy = {"service": "cart", "fallback": [{"service": "sorry"}]}
+    site.apply("eu", [build_object("isthmus.dev/v1", "FailoverPolicy", "cart", policy)])
     client = site.start_proxy("eu", "web", "shop", upstreams=upstreams)
     with ThreadPoolExecutor() as pool:
         for server in servers:
             server.process.send_signal(signal.SIGSTOP)
         responses = pool.map(lambda it: fetch_page(client.upstreams[it], "/"), upstreams)
-        time.sleep(3)
+        expect("the response with a fallback", call(client, "http://cart.shop/"), (200, "sorry"))
+        time.sleep(1)
         for server in servers:
             server.process.send_signal(signal.SIGCONT)
         expect("the responses over HTTP and TCP", list(responses), [(200, "eu")] * 2)

@@ -14,7 +14,7 @@ use crate::{
         endpoint::RouteEndpoint,
         outcome::{self, AttemptError},
         replay::ReplayBody,
-        request::{self, UpstreamClient, UpstreamResponse},
+        request::{self, AttemptLimits, UpstreamClient, UpstreamResponse},
         sampler::Sampling,
         silence::Alternatives,
         timeout::RequestDeadline,
@@ -42,8 +42,13 @@ pub(crate) async fn send_hedged(
 ) -> HedgeOutcome {
     let send_to = async |endpoint: &Arc<RouteEndpoint>| {
         let (body, discard) = (&mut ReplayBody::new(EmptyBody), &mut CollectedResponse::default());
-        let timeouts = (&mut RequestDeadline::default(), per_try, Alternatives::Hedge);
-        request::send_attempt(client, endpoint, Sampling::Hedged, call, body, timeouts, discard).await
+        let limits = AttemptLimits {
+            deadline: &mut RequestDeadline::default(),
+            per_try,
+            alternatives: Alternatives::Hedge,
+            may_redial: false,
+        };
+        request::send_attempt(client, endpoint, Sampling::Hedged, call, body, limits, discard).await
     };
     let mut aborted = pin!(poll_fn(|cx| {
         if request.poll_disconnected(cx).is_ready() || respond.poll_disconnected(cx).is_ready() {

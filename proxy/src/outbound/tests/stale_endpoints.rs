@@ -6,7 +6,7 @@ use mesh::model::{CatalogResource, Endpoint, EndpointId};
 use serde_json::json;
 
 use crate::outbound::egress::pods::connect_to_pod;
-use crate::testing::{ProxyTestMesh, TestWorkload, eventually, send_raw_request, send_test_get};
+use crate::testing::{ProxyTestMesh, TestWorkload, send_raw_request, send_test_get};
 
 /// Starts the endpoint `ep-new` of `pay.shop`. The client's view has `ep-old`, version `v1`, in its place.
 async fn start_replacement(world: &mut ProxyTestMesh, region: &str, account: &str) -> TestWorkload {
@@ -83,13 +83,12 @@ async fn subset_neither_falls_back_nor_shares_a_fallback_connection() {
     world.put_object("networking.istio.io/v1", "DestinationRule", "pay", &subsets);
     world.put_object("networking.istio.io/v1", "VirtualService", "pay", &routes);
     let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
-    for _ in 0..2 {
-        // Once the fallback connection has expired, a request may share the failing dial of the subset's probe.
-        eventually("the service responds", async || {
-            send_test_get(client.address(), "pay.shop", "/").await.status == 200
-        })
-        .await;
-        assert_eq!(send_test_get(client.address(), "pay.shop", "/v1").await.status, 503);
+    for (path, status) in [("/", 200), ("/v1", 503), ("/", 200), ("/v1", 503)] {
+        assert_eq!(
+            send_test_get(client.address(), "pay.shop", path).await.status,
+            status,
+            "{path}"
+        );
     }
     assert_eq!(workload.application.requests.load(Ordering::Relaxed), 2);
     world.tasks.shutdown().trigger();

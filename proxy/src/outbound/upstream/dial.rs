@@ -138,6 +138,9 @@ pub(crate) enum UpstreamDialError {
     /// The endpoint refused the connection or failed the TLS handshake.
     #[error("endpoint {0}")]
     Endpoint(String),
+    /// The other end does not know the endpoint, and no other was allowed to stand in.
+    #[error("{0}")]
+    Replaced(String),
     /// The TLS handshake timed out, and would get more time if the endpoint were dialed again.
     #[error("endpoint {0}")]
     Slow(String),
@@ -240,7 +243,11 @@ impl UpstreamDialer {
             }
         }
         let reason = "TLS: unrecognized name; the endpoint was replaced, or its service is not exported";
-        Err(self.record_connect_failure(upstream, reason))
+        let error = self.record_connect_failure(upstream, reason);
+        Err(match upstream.allows_fallback {
+            true => error,
+            false => UpstreamDialError::Replaced(error.to_string()),
+        })
     }
 
     /// Like [`Self::open`], for an endpoint without a proxy.

@@ -76,6 +76,22 @@ impl HealthTracker {
         }
     }
 
+    /// Ends an ejection for silence: the endpoint was only paused, and no other did better. Its load would go to others
+    /// that are just as weak.
+    pub(crate) fn record_resumed(&self, stats: &EndpointStats) {
+        let state = stats.health_state(self.started.elapsed(), &self.pace);
+        if matches!(
+            state,
+            HealthState::Out {
+                fault: FailureKind::Lost,
+                ..
+            }
+        ) {
+            stats.uneject();
+            self.wake.notify_one();
+        }
+    }
+
     /// Requests a probe of a gateway that may be unresponsive.
     pub(crate) fn request_probe(&self, stats: &EndpointStats) {
         stats.suspect.store(true, Ordering::Relaxed);

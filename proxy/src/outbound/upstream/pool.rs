@@ -123,14 +123,18 @@ impl EndpointPool {
         upstream: &Arc<UpstreamEndpoint>,
     ) -> ConnectionLeaseResult {
         let id = &upstream.endpoint.id;
+        let mut may_fall_back = upstream.allows_fallback;
         let lease = loop {
             let (waiter, result) = oneshot::channel();
             if !self.enqueue(pool, upstream, Some(waiter)) {
                 return Err(UpstreamDialError::Full(id.to_string()));
             }
             let cancelled = |_| UpstreamDialError::Endpoint(format!("{id}: connection attempt cancelled"));
-            if let Some(lease) = result.await.map_err(cancelled)? {
-                break lease?;
+            match result.await.map_err(cancelled)? {
+                // That dial was for a subset.
+                Some(Err(UpstreamDialError::Replaced(_))) if may_fall_back => may_fall_back = false,
+                Some(lease) => break lease?,
+                None => {}
             }
         };
         // The dial may have been started for another route.

@@ -143,6 +143,15 @@ impl UpstreamResponse {
     }
 }
 
+/// When an attempt is given up.
+pub(crate) struct AttemptLimits<'a> {
+    pub(crate) deadline: &'a mut RequestDeadline,
+    pub(crate) per_try: Option<Duration>,
+    pub(crate) alternatives: Alternatives<'a>,
+    /// Whether the last usable endpoint is dialed again after a slow handshake.
+    pub(crate) may_redial: bool,
+}
+
 /// Sends a request to one endpoint.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
@@ -150,10 +159,10 @@ pub(crate) async fn send_attempt(
     sampling: Sampling,
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
-    (deadline, per_try, alternatives): (&mut RequestDeadline, Option<Duration>, Alternatives<'_>),
+    limits: AttemptLimits<'_>,
     respond: &mut impl ResponseWriter,
 ) -> Result<UpstreamResponse, AttemptError> {
-    let upstream = &endpoint.upstream;
+    let (upstream, deadline, alternatives) = (&endpoint.upstream, limits.deadline, limits.alternatives);
     let began = client.health().started.elapsed();
     let in_flight = upstream.stats.begin_request();
     let reason = |text: &str| format!("endpoint {}: {text}", upstream.endpoint.id);
@@ -161,8 +170,8 @@ pub(crate) async fn send_attempt(
     let (lease, mut response, mut to, is_upgrade) = loop {
         let lease = match endpoint.pools[client.at].acquire(&client.pool, upstream).await {
             Ok(lease) => lease,
-            Err(UpstreamDialError::Slow(_)) if !alternatives.exist(endpoint) => {
-                Box::pin(redial(client, endpoint, deadline, request.is_end_stream())).await?
+            Err(UpstreamDialError::Slow(_)) if limits.may_redial && !alternatives.exist(endpoint) => {
+                Box::pin(redial(client, endpoint, deadline, request.is_end_stream(), respond)).await?
             }
             Err(error) => return Err(AttemptError::Unprocessed(error.to_string())),
         };
@@ -190,7 +199,9 @@ pub(crate) async fn send_attempt(
         Some(_) if !is_upgrade || call.upgrade_body().is_some() => BodyTransfer::Flushing,
         _ => BodyTransfer::for_body(request),
     };
-    let mut per_try_deadline = per_try.map(|limit| RequestDeadline::new(limit, &HeaderMap::new()));
+    let mut per_try_deadline = limits
+        .per_try
+        .map(|limit| RequestDeadline::new(limit, &HeaderMap::new()));
     let can_fail_over = call.head.method.is_idempotent() && call.upgrade.is_none();
     let mut has_outwaited_silence = false;
     let result = {
@@ -203,7 +214,7 @@ pub(crate) async fn send_attempt(
             has_changed = has_changed || can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
             if !transport.status().is_unresponsive() {
                 alternative = None;
-            } else if can_fail_over && request.can_replay() {
+            } else if can_fail_over && request.can_replay() && !matches!(alternatives, Alternatives::None) {
                 let wait = || wait_for_alternative(&client.pool, client.at, endpoint, alternatives);
                 if alternative.get_or_insert_with(wait).poll_unpin(cx).is_ready() {
                     return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
@@ -264,9 +275,7 @@ pub(crate) async fn send_attempt(
     };
     response.record_headers(client.health(), endpoint, sampling, began);
     if has_outwaited_silence && response.result.outcome() == AttemptOutcome::Succeeded {
-        // It was only paused, and no other did better. Its ejection would put its load on others that are just as weak.
-        upstream.stats.uneject();
-        client.health().wake.notify_one();
+        client.health().record_resumed(&upstream.stats);
     }
     Ok(response)
 }
@@ -277,12 +286,14 @@ async fn redial(
     endpoint: &RouteEndpoint,
     deadline: &mut RequestDeadline,
     is_uploaded: bool,
+    respond: &mut impl ResponseWriter,
 ) -> Result<ConnectionLease, AttemptError> {
     tokio::select! {
         lease = endpoint.pools[client.at].acquire(&client.pool, &endpoint.upstream) => {
             lease.map_err(|error| AttemptError::Unprocessed(error.to_string()))
         }
         limit = std::future::poll_fn(|cx| deadline.poll(cx, is_uploaded)) => Err(AttemptError::TimedOut(limit)),
+        () = std::future::poll_fn(|cx| respond.poll_disconnected(cx)) => Err(AttemptError::ClientDisconnected),
     }
 }
 

@@ -53,13 +53,11 @@ pub(super) fn wait_for_alternative<'a>(
     alternatives: Alternatives<'a>,
 ) -> BoxFuture<'a, ()> {
     Box::pin(async move {
-        let has_retry = !matches!(alternatives, Alternatives::None);
-        let has_other_path = has_retry && endpoint.upstream.gateways.len() > 1;
         tokio::select! {
             biased; // Dials nothing if another endpoint is ready.
-            () = wait_for_other_endpoint(context, endpoint, alternatives), if has_retry => {}
-            () = wait_for_other_path(context, at, endpoint), if has_other_path => {}
-            else => std::future::pending().await,
+            () = wait_for_other_endpoint(context, endpoint, alternatives)=> {}
+            () = wait_for_other_path(context, at, endpoint), if endpoint.upstream.gateways.len() > 1 => {}
+
         }
     })
 }

@@ -30,7 +30,7 @@ use crate::{
             endpoint::RouteEndpoint,
             outcome::{self, AttemptError},
             replay::ReplayBody,
-            request::{self, UpstreamResponse},
+            request::{self, AttemptLimits, UpstreamResponse},
             silence::Alternatives,
             timeout::RequestDeadline,
         },
@@ -236,12 +236,18 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             true => Alternatives::Route(balancer),
             false => Alternatives::None,
         };
-        let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try, alternatives));
+        let limits = AttemptLimits {
+            deadline: &mut self.deadline,
+            per_try,
+            alternatives,
+            may_redial: per_try.is_none() && self.router.route.fallbacks.is_empty() && self.attempts.sequence.max > 1,
+        };
+        let client = &self.router.local.upstream;
         let sampling = self.attempts.sampling();
         let may_leave = self.body.is_end_stream() && self.limiter.is_read && has_retry;
         tokio::select! {
             biased; // A response wins over a stall.
-            result = request::send_attempt(client, endpoint, sampling, call, &mut self.body, timeouts, respond) => result,
+            result = request::send_attempt(client, endpoint, sampling, call, &mut self.body, limits, respond) => result,
             Some(error) = self.router.wait_for_stall(endpoint, call, began, self.attempts), if may_leave => Err(error),
         }
     }

@@ -172,10 +172,11 @@ impl<'a> TunnelConnector<'a> {
         sequence.tried.push(Arc::clone(&endpoint));
         let began = self.shared.health.started.elapsed();
         let in_flight = endpoint.upstream.stats.begin_request();
+        let may_redial = self.route.fallbacks.is_empty() && self.attempts.sequence.max > 1;
         let has_alternative =
             || self.attempts.sequence.attempts_left() > 0 && Alternatives::Route(&self.route.balancer).exist(&endpoint);
         let dialed = match dial_tunnel(self.shared, self.route, &endpoint, alpn).await {
-            Err(UpstreamDialError::Slow(_)) if !has_alternative() => {
+            Err(UpstreamDialError::Slow(_)) if may_redial && !has_alternative() => {
                 Box::pin(dial_tunnel(self.shared, self.route, &endpoint, alpn)).await
             }
             dialed => dialed,

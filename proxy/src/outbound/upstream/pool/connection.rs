@@ -162,7 +162,7 @@ impl PooledConnection {
             self.is_aged.store(true, Ordering::Relaxed);
         }
         // Only a request starts the replacement, and the next one may come much later.
-        if self.is_fallback && age >= self.max_age * 2 {
+        if self.is_fallback && age >= self.max_age * 2 && !self.is_being_replaced.load(Ordering::Relaxed) {
             self.status().retire();
         }
     }
