@@ -125,7 +125,11 @@ fn traffic_leaves_a_region_whose_grpc_calls_fail() {
 #[ignore = "real time"]
 fn spillover_passes_two_full_regions() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario("declared-full", 6, &[FailedPercent.at_most(5.0)]);
+    let mut scenario = find_scenario("declared-full");
+    scenario.seconds = 6;
+    // Most requests are shed several times before they are served.
+    let _cores = reserve_cores(2);
+    assert_checks(&scenario, &[FailedPercent.at_most(5.0)]);
 }
 
 #[test]
