@@ -12,7 +12,13 @@ class Gap(NamedTuple):
     description: str
 
 
-GAPS: list[Gap] = []
+GAPS = [
+    Gap(
+        "pause/|starve/|block/|firewall/",
+        r"doctor-noisy: after \d+ s, (\w+ reports service-degraded: [^;]* get only probes; \w+ serves \d+ %(; |$))+$",
+        "after a hang, a client with little traffic can take over 30 s to return to the recovered region",
+    ),
+]
 
 
 def find_gap(case: str, violation: str) -> Gap | None:
