@@ -37,17 +37,18 @@ pub(crate) struct KeepAliveConfig {
     pub(crate) close_timeout: Duration,
 }
 
+/// None of the following flags is set.
 const OPEN: u8 = 0;
 /// No new requests are accepted; existing ones continue.
 const RETIRED: u8 = 1;
 /// The peer did not respond to a ping.
 const UNRESPONSIVE: u8 = 2;
-const CLOSED: u8 = 3;
+const CLOSED: u8 = 4;
 
 /// State of a multiplexed connection or a tunnel, shared by its task and its users.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionStatus {
-    phase: AtomicU8,
+    flags: AtomicU8,
     requests: AtomicU32,
     bulk_streams: AtomicU32,
     task: AtomicWaker,
@@ -57,15 +58,19 @@ pub(crate) struct ConnectionStatus {
 impl ConnectionStatus {
     /// Whether the connection accepts new requests.
     pub(crate) fn is_open(&self) -> bool {
-        self.phase.load(Ordering::Relaxed) == OPEN
+        self.flags.load(Ordering::Relaxed) == OPEN
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.flags.load(Ordering::Relaxed) & RETIRED != 0
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.phase.load(Ordering::Relaxed) == CLOSED
+        self.flags.load(Ordering::Relaxed) & CLOSED != 0
     }
 
     pub(crate) fn is_unresponsive(&self) -> bool {
-        self.phase.load(Ordering::Relaxed) == UNRESPONSIVE
+        self.flags.load(Ordering::Relaxed) & !RETIRED == UNRESPONSIVE
     }
 
     /// Registers the connection task's waker. Returns `true` if the connection has been closed.
@@ -110,15 +115,12 @@ impl ConnectionStatus {
 
     /// Stops accepting new requests.
     pub(crate) fn retire(&self) {
-        // An unresponsive or closed connection already accepts none.
-        let _ = self
-            .phase
-            .compare_exchange(OPEN, RETIRED, Ordering::Relaxed, Ordering::Relaxed);
+        self.flags.fetch_or(RETIRED, Ordering::Relaxed);
     }
 
     /// Closes the connection immediately, failing all its requests.
     pub(crate) fn abort(&self) {
-        self.phase.store(CLOSED, Ordering::Relaxed);
+        self.flags.fetch_or(CLOSED, Ordering::Relaxed);
         self.task.wake();
     }
 }
@@ -199,11 +201,10 @@ impl KeepAliveMonitor {
             None => {}
             Some(LivenessEvent::Unresponsive) => {
                 fell_silent();
-                link.phase.store(UNRESPONSIVE, Ordering::Relaxed);
+                link.flags.fetch_or(UNRESPONSIVE, Ordering::Relaxed);
                 link.fell_silent.notify_waiters();
             }
-            // Existing requests continue; new ones use a fresh connection.
-            Some(LivenessEvent::Recovered) => link.phase.store(RETIRED, Ordering::Relaxed),
+            Some(LivenessEvent::Recovered) => _ = link.flags.fetch_and(!UNRESPONSIVE, Ordering::Relaxed),
             Some(LivenessEvent::Stale) => link.retire(),
             Some(LivenessEvent::Dead) => return true,
         }
@@ -332,6 +333,32 @@ mod tests {
 
         assert_eq!(count_pings(KeepAliveMonitor::with_ping_limit(config), 0, 1).await, 0);
         assert!((14..=15).contains(&count_pings(KeepAliveMonitor::new(config), 0, 1).await));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recovered_connection_reopens_unless_it_was_retired_meanwhile() {
+        for is_retired in [false, true] {
+            let mut monitor = KeepAliveMonitor::new(KeepAliveConfig {
+                idle_timeout: Duration::from_millis(400),
+                ping_timeout: Duration::from_millis(600),
+                close_timeout: Duration::from_secs(10),
+            });
+            let (link, cx) = (
+                ConnectionStatus::default(),
+                &mut Context::from_waker(std::task::Waker::noop()),
+            );
+            link.begin_request();
+            for _ in 0..20 {
+                monitor.poll_liveness(cx, 0, &link, || (), &mut || ());
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            if is_retired {
+                link.retire();
+            }
+            assert!(link.is_unresponsive());
+            monitor.poll_liveness(cx, 1, &link, || (), &mut || ());
+            assert_eq!((link.is_unresponsive(), link.is_open()), (false, !is_retired));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -228,7 +228,7 @@ async fn request_fails_over_from_unresponsive_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn read_without_an_alternative_waits_for_a_paused_server() {
+async fn read_without_an_alternative_waits_for_a_paused_server_and_keeps_the_connection() {
     for tries_max in [1, 3] {
         let mut world = ProxyTestMesh::new();
         let application = world.start_application("pay").await;
@@ -246,8 +246,8 @@ async fn read_without_an_alternative_waits_for_a_paused_server() {
         world
             .tasks
             .spawn("relay", mesh::runtime::ExitPolicy::Ignore, async move {
+                // The handshake of any further connection never ends.
                 let (mut client, _) = relay.accept().await.unwrap();
-                drop(relay);
                 let mut server = tokio::net::TcpStream::connect(inbound).await.unwrap();
                 let mut copy = std::pin::pin!(tokio::io::copy_bidirectional(&mut client, &mut server));
                 tokio::select! {
@@ -260,6 +260,11 @@ async fn read_without_an_alternative_waits_for_a_paused_server() {
         let caller = world.start_client_proxy(settings);
         assert_eq!(send_test_get(caller.address(), "pay.shop", "/").await.body, "pay");
         pause.trigger();
+        let (first, second) = tokio::join!(send_test_get(caller.address(), "pay.shop", "/"), async {
+            tokio::time::sleep(length * 9 / 10).await;
+            send_test_get(caller.address(), "pay.shop", "/").await
+        });
+        assert_eq!([first.body, second.body], ["pay"; 2]);
         assert_eq!(send_test_get(caller.address(), "pay.shop", "/").await.body, "pay");
         world.tasks.shutdown().trigger();
     }

@@ -10,7 +10,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use mesh::{model::ServiceName, route::eject::MonotonicTime, runtime::ExitPolicy};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tracing::debug;
 
 pub(crate) use self::connection::ConnectionLease;
@@ -49,6 +49,8 @@ pub(crate) struct EndpointPool {
     pub(crate) direct: Option<Box<DirectUpstream>>,
     open: ArcSwap<Vec<Arc<PooledConnection>>>,
     dials: Mutex<PendingDials>,
+    /// Cancels the dials whose waiters a recovered connection has taken. Their timeout would eject a working endpoint.
+    resumed: Notify,
 }
 
 impl EndpointPool {
@@ -59,6 +61,7 @@ impl EndpointPool {
             direct: direct.map(Box::new),
             open: ArcSwap::default(),
             dials: Mutex::default(),
+            resumed: Notify::new(),
         }
     }
 
@@ -129,8 +132,7 @@ impl EndpointPool {
             if !self.enqueue(pool, upstream, Some(waiter)) {
                 return Err(UpstreamDialError::Full(id.to_string()));
             }
-            let cancelled = |_| UpstreamDialError::Endpoint(format!("{id}: connection attempt cancelled"));
-            match result.await.map_err(cancelled)? {
+            match result.await.map_err(|_| cancelled_error(upstream))? {
                 // That dial was for a subset.
                 Some(Err(UpstreamDialError::Replaced(_))) if may_fall_back => may_fall_back = false,
                 Some(lease) => break lease?,
@@ -233,7 +235,11 @@ impl EndpointPool {
         let (endpoint_pool, pool, upstream) = (Arc::clone(self), Arc::clone(pool), Arc::clone(upstream));
         let tasks = pool.tasks.clone();
         tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
-            let opened = PooledConnection::open(&pool, &pool.dialer, &endpoint_pool, &upstream).await;
+            let opened = tokio::select! {
+                biased; // A dial that is no longer needed must not record a failure.
+                () = endpoint_pool.resumed.notified() => Err(cancelled_error(&upstream)),
+                opened = PooledConnection::open(&pool, &pool.dialer, &endpoint_pool, &upstream) => opened,
+            };
             let running = endpoint_pool.finish_dial(opened, upstream.connection_requests_max);
             endpoint_pool.run_connection(&pool, &upstream, running).await;
         });
@@ -252,7 +258,14 @@ impl EndpointPool {
         drop(self);
         let mut carried_bulk = false;
         std::future::poll_fn(|cx| {
+            let was_unresponsive = status.is_unresponsive();
             let ended = drive.as_mut().poll(cx);
+            if was_unresponsive
+                && status.is_open()
+                && let Some(owner) = owner.upgrade()
+            {
+                owner.resume(pool, upstream, &status);
+            }
             let carries_bulk = status.carries_bulk() && status.is_open();
             if carries_bulk
                 && !carried_bulk
@@ -264,6 +277,26 @@ impl EndpointPool {
             ended
         })
         .await;
+    }
+
+    /// Uses a connection again whose peer was only paused, unless another is open. A handshake would take a starved
+    /// peer several turns on the CPU.
+    fn resume(&self, pool: &ConnectionPoolContext, upstream: &UpstreamEndpoint, status: &ConnectionStatus) {
+        let overloaded = pool.requests_per_connection.saturating_mul(OVERLOAD_FACTOR);
+        let waiters = &mut self.dials.lock().waiters;
+        waiters.retain(|waiter| !waiter.is_closed());
+        while !waiters.is_empty()
+            && let Some(lease) = self.lease_least_loaded(pool, overloaded, upstream)
+            && let Some(waiter) = waiters.pop_front()
+        {
+            let _ = waiter.send(Some(Ok(lease))); // The request was cancelled.
+        }
+        if waiters.is_empty() {
+            self.resumed.notify_waiters();
+        }
+        if self.open_count() > 1 {
+            status.retire();
+        }
     }
 
     /// Opens a connection for the next requests if all open ones carry large transfers. Those may fill the link, so a
@@ -380,4 +413,8 @@ impl EndpointPool {
         let requests = open.iter().map(|connection| connection.status().requests_in_flight());
         (open.len(), requests.sum())
     }
+}
+
+fn cancelled_error(upstream: &UpstreamEndpoint) -> UpstreamDialError {
+    UpstreamDialError::Endpoint(format!("{}: connection attempt cancelled", upstream.endpoint.id))
 }

@@ -153,7 +153,7 @@ impl PooledConnection {
     /// Whether the connection is closed, or retired and drained.
     pub(super) fn is_finished(&self) -> bool {
         let link = self.transport.status();
-        link.is_closed() || !link.is_open() && link.requests_in_flight() == 0
+        link.is_closed() || link.is_retired() && link.requests_in_flight() == 0
     }
 
     pub(super) fn check_age(&self, now: MonotonicTime) {
