@@ -214,6 +214,12 @@ fn exclusions_follow_routes_and_mirrors_to_other_services() {
 }
 
 #[test]
+fn tier_that_has_traffic_reaches_its_trial_share() {
+    let mesh = seventy_thirty(three_regions()).trial(peer_tier("us"), 0.8);
+    assert_eq!(mesh.shares(), "eu-a 20, us-a 80");
+}
+
+#[test]
 fn remote_limit_holds_while_the_region_has_a_healthy_endpoint() {
     let mesh = || three_regions().policy("shop", &json!({"maxRemotePercent": 20}));
     assert_eq!(mesh().shares(), "eu-a 100");

@@ -78,8 +78,9 @@ fn add_trials(tiers: &[TierInput], planned: &[f64], leave_max: f64) -> Vec<f64> 
     let missing = |(at, tier): (usize, &TierInput)| {
         let same_key = tiers.iter().zip(planned).filter(|(it, _)| it.weighted.locality == at);
         let planned: f64 = same_key.map(|(_, share)| share).sum();
-        match tier.weighted.locality == at {
-            true => (tier.steering.trial_share * tier.weighted.keep - planned).max(0.0),
+        match tier.weighted.locality == at && planned < 1.0 {
+            // Trials are drawn from all requests, including those that the tier would get anyway.
+            true => ((tier.steering.trial_share * tier.weighted.keep - planned) / (1.0 - planned)).clamp(0.0, 1.0),
             false => 0.0,
         }
     };
