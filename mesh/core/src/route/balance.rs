@@ -101,23 +101,20 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
         endpoint.filter(|_| !is_sent.swap(true, Ordering::Relaxed))
     }
 
-    /// Whether an endpoint gets only requests that belong in the client's region, unlike one in a weighted split.
+    /// Whether an endpoint gets only requests that belong in another region, unlike one in a weighted split.
     fn is_standby(&self, endpoint: &E) -> bool {
         let regular = self.tiers.iter().filter(|tier| tier.is_regular);
-        regular.clone().any(|tier| tier.is_local)
-            && !regular
-                .flat_map(|tier| &tier.endpoints)
-                .any(|it| it.is_in_region_of(endpoint))
+        !regular
+            .flat_map(|tier| &tier.endpoints)
+            .any(|it| it.is_in_region_of(endpoint))
     }
 
-    /// Picks an untried endpoint that is in use in the client's region.
-    fn pick_local(&self, key: Option<u64>, tried: &[Arc<E>]) -> Option<&Arc<E>> {
+    /// Picks an untried endpoint that is in use, in the client's region or in one that has taken over its requests.
+    fn pick_regular(&self, key: Option<u64>, tried: &[Arc<E>]) -> Option<&Arc<E>> {
         let is_untried = |endpoint: &E| !tried.iter().any(|it| it.is_same_endpoint(endpoint));
-        let mut local = self
-            .tiers
-            .iter()
-            .filter(|tier| tier.is_local && tier.diverted.is_none() && !tier.is_evacuated);
-        local.find_map(|tier| tier.choose(key, |it| !it.is_ejected() && is_untried(it)))
+        let regular = self.tiers.iter().filter(|tier| tier.is_local || tier.is_regular);
+        let mut in_use = regular.filter(|tier| tier.diverted.is_none() && !tier.is_evacuated);
+        in_use.find_map(|tier| tier.choose(key, |it| !it.is_ejected() && is_untried(it)))
     }
 
     /// Sets the hash key of this proxy's own workload. It stays on the endpoint that `previous` gave it, as long as

@@ -207,8 +207,8 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
             .or_else(|| self.next_endpoint(balancer))
     }
 
-    /// Takes back a trial, a probe or spillover that another region has refused, because the client's own region would have
-    /// had the request without failover. Returns whether the next attempt goes there.
+    /// Takes back a trial, a probe or spillover that a standby has refused. Returns whether the next attempt goes to the
+    /// region that would otherwise have had the request.
     pub fn take_back(&mut self, balancer: &LoadBalancer<E>, result: RequestResult, is_read: bool) -> bool {
         let is_refused = result.reason == Some(Reason::AccessDenied) || is_read && result.is_client_error();
         let is_remote = |it: &Arc<E>| matches!(it.standing().tier, TierKey::Peer(_));
@@ -222,10 +222,10 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
 
         let full = self.last_resort.take_if(|it| !it.is_in_region_of(remote));
         self.offers_spillover &= full.is_none();
-        let belongs_home = self.broken.is_none() && balancer.is_standby(remote);
+        let belongs_elsewhere = self.broken.is_none() && balancer.is_standby(remote);
         self.alternative = full.or_else(|| {
-            belongs_home
-                .then(|| balancer.pick_local(self.key, &self.tried))?
+            belongs_elsewhere
+                .then(|| balancer.pick_regular(self.key, &self.tried))?
                 .cloned()
         });
         self.alternative.is_some()
