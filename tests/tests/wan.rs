@@ -293,6 +293,25 @@ fn traffic_returns_to_a_cold_cache_and_for_a_quiet_client() {
 }
 
 #[test]
+fn endpoint_is_ejected_neither_twice_for_one_failure_nor_for_overload() {
+    let _core = reserve_cores(1);
+    assert_simulated(&find_scenario("brief-errors"));
+    // With these timings, the rejections cluster at one replica.
+    for run in [0, 3] {
+        assert_simulated(&find_scenario("shedding-no-standby").reseeded(run));
+    }
+}
+
+#[test]
+fn trials_and_probes_cost_few_requests() {
+    let _core = reserve_cores(1);
+    assert_simulated(&find_scenario("first-standby-denies"));
+    for name in ["rare-404", "quiet-rare-errors"] {
+        (0..8).for_each(|run| assert_simulated(&find_scenario(name).reseeded(run)));
+    }
+}
+
+#[test]
 fn restarted_replica_returns_at_once_while_its_standby_fails() {
     let _core = reserve_cores(1);
     assert_simulated(&find_scenario("crash-and-restart"));

@@ -4,6 +4,7 @@ mod applications;
 mod drills;
 mod recovery;
 mod refusals;
+mod restraint;
 mod shrunk;
 mod tcp;
 mod tools;
@@ -47,6 +48,7 @@ pub fn scenarios() -> Vec<Scenario> {
         outages(),
         applications::scenarios(),
         refusals::scenarios(),
+        restraint::scenarios(),
         tcp::scenarios(),
         recovery::scenarios(),
         shrunk::scenarios(),

@@ -14,7 +14,7 @@ use super::{
 pub use crate::route::balance::Fallback;
 use crate::{route::outcome::RequestKind, traffic::AttemptOutcome};
 
-/// How long a request of this region waits that has a healthy fallback, and any request that has a degraded one.
+/// How long a request of this region waits that has a healthy fallback, and one that has a degraded one.
 pub const HOLD_MAX: Duration = Duration::from_millis(100);
 const DEGRADED_HOLD: Duration = Duration::from_millis(400);
 /// Traffic between zones costs money, so without overload only this share of it is redirected.
@@ -142,9 +142,12 @@ impl<W> AdmissionGate<W> {
         now: Duration,
     ) -> GateDecision {
         let is_guest = !caller.is_local && now < self.local_until;
+        let two_service_times = Duration::from_secs_f64(self.queue_limit.service_time() * 2.0);
         let hold = match caller.fallback {
             Fallback::Healthy if caller.is_local => HOLD_MAX,
             Fallback::Nearby | Fallback::Healthy => return GateDecision::Shed,
+            // The wait adds to a round trip, and leaves the fallback less of the client's timeout.
+            Fallback::Degraded if !caller.is_local => two_service_times.clamp(HOLD_MAX, DEGRADED_HOLD),
             Fallback::Degraded | Fallback::None => DEGRADED_HOLD,
         };
         let rejects = !self.rejection_limit.has_room(self.occupancy.count(), is_guest, now);
@@ -162,9 +165,7 @@ impl<W> AdmissionGate<W> {
         // far too low, so the wait for its next free place counts too.
         let is_in_time = waiters.len() as f64 + f64::from(rejects) / 2.0 < hold.as_secs_f64() * capacity / 2.0;
         let hold = match caller.fallback {
-            Fallback::None if is_guest => {
-                Some(GUEST_HOLD.max(Duration::from_secs_f64(self.queue_limit.service_time() * 2.0)))
-            }
+            Fallback::None if is_guest => Some(GUEST_HOLD.max(two_service_times)),
             // An application that sheds load wants no long queue, so it decides itself.
             Fallback::None if rejects && !is_in_time => {
                 return GateDecision::Admitted(self.admit(kind, true, false, now));

@@ -113,6 +113,7 @@ impl OutcomeController {
     }
 
     pub(crate) fn set_tiers(&mut self, tiers: Vec<PlannedTier>, evidence: EvidenceKinds) {
+        self.clear_returning_endpoints(&tiers);
         let known = self.tiers.drain(..).map(|(tier, state)| (tier.key, state));
         let mut states: BTreeMap<_, _> = known.collect();
         let endpoints = tiers.iter().flat_map(|tier| &tier.endpoints);

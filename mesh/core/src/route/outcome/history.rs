@@ -44,6 +44,11 @@ impl OutcomeCounts {
         self.succeeded + self.lost()
     }
 
+    /// Whether most of the lost attempts were rejections, as under overload.
+    pub(super) fn is_mostly_rejected(&self) -> bool {
+        self.rejected * 2.0 > self.lost()
+    }
+
     pub(super) fn combine(self, other: Self, operation: impl Fn(f32, f32) -> f32) -> Self {
         Self {
             succeeded: operation(self.succeeded, other.succeeded),

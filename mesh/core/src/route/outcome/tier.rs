@@ -175,7 +175,7 @@ impl TierState {
     pub(super) fn problem_since(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let failing = self.failing_since.filter(|since| {
             let recent = self.history.within(now.saturating_sub(*since) + OVERLOAD_PATIENCE);
-            let may_be_overloaded = recent.rejected * 2.0 > recent.lost() && !self.estimate.is_down();
+            let may_be_overloaded = recent.is_mostly_rejected() && !self.estimate.is_down();
             !may_be_overloaded || now >= *since + OVERLOAD_PATIENCE && recent.rejected >= OVERLOAD_REJECTIONS
         });
         failing.or(self.slow_since.filter(|_| self.is_slow(now)))

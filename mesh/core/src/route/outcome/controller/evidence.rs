@@ -1,6 +1,9 @@
 //! Turns the histories of a route's endpoints into an estimate for each tier. Deterministic, no I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Incident, OutcomeController, OutcomeEvent};
 use crate::{
@@ -62,6 +65,18 @@ impl OutcomeController {
         histories
     }
 
+    /// Forgets the outcomes of the endpoints whose ejection ends with `planned`. They would eject it a second time.
+    pub(super) fn clear_returning_endpoints(&mut self, planned: &[PlannedTier]) {
+        let tiers = self.tiers.iter().filter(|(_, state)| !state.has_shared_errors);
+        let before = tiers.flat_map(|(tier, _)| &tier.endpoints);
+        let ejected: BTreeSet<_> = before.filter_map(|(id, ejection)| ejection.and(Some(id))).collect();
+        for (id, ejection) in planned.iter().flat_map(|tier| &tier.endpoints) {
+            if ejection.is_none() && ejected.contains(id) {
+                self.endpoints.entry(id.clone()).or_default().cleared_at = Some(self.updated_at);
+            }
+        }
+    }
+
     /// Sums the histories of a tier's endpoints, without those that are or should be ejected.
     pub(super) fn sum_tier(
         &mut self,
@@ -76,12 +91,15 @@ impl OutcomeController {
             let ids = tier.endpoints.iter().filter(move |it| it.1 == ejection);
             ids.filter_map(|(id, _)| histories.get_key_value(id))
         };
+        // Ejecting an overloaded endpoint would leave even less capacity.
+        let is_shedding = state.is_shedding(now);
+        let is_overloaded = |history: &OutcomeHistory| is_shedding && rejects_excess(history);
         let all = OutcomeHistory::sum(endpoints(None).map(|(_, history)| history));
         let (size, mut in_use) = (endpoints(None).count(), Vec::new());
         for (id, history) in endpoints(None) {
             let refuses = (refusing.as_ref() == Some(id)).then_some(DegradedCause::Errors);
             let outlier = detect_outlier(history, &all, size).or(refuses);
-            match outlier.filter(|_| !self.evidence.is_report_only) {
+            match outlier.filter(|_| !self.evidence.is_report_only && !is_overloaded(history)) {
                 Some(cause) => {
                     self.endpoints.entry(id.clone()).or_default().cleared_at = Some(now);
                     events.push(OutcomeEvent::Outlier(id.clone(), cause));
@@ -92,7 +110,8 @@ impl OutcomeController {
         let usable = tier.endpoints.iter().filter(|it| it.1.is_none()).count();
         let ejected: Vec<_> = endpoints(Some(FailureKind::Errors)).map(|(_, it)| it).collect();
         let failing = in_use.iter().filter(|history| has_errors(history)).count();
-        state.has_shared_errors = failing * 2 > usable || !ejected.is_empty() && failing * 2 >= usable;
+        let is_ejection_futile = failing * 2 >= usable || ejected.iter().all(|history| is_overloaded(history));
+        state.has_shared_errors = failing * 2 > usable || !ejected.is_empty() && is_ejection_futile;
         state.has_healthy_endpoint = in_use.iter().any(|history| is_healthy(history));
         in_use.extend(ejected.into_iter().filter(|_| state.has_shared_errors));
         state.set_history(OutcomeHistory::sum(in_use), now);
@@ -193,6 +212,12 @@ fn expect_recovery(age: f64, rate: f64) -> f64 {
 fn is_healthy(history: &OutcomeHistory) -> bool {
     let latest = history.within(Duration::from_secs(2));
     latest.succeeded >= 5.0 && latest.lost() <= 0.0
+}
+
+/// Whether an endpoint has served most requests in the last seconds, and has rejected the others.
+fn rejects_excess(history: &OutcomeHistory) -> bool {
+    let latest = history.within(Duration::from_secs(2));
+    latest.is_mostly_rejected() && latest.succeeded - latest.client_errors > latest.total() / 2.0
 }
 
 /// Whether more than one of an endpoint's last ten attempts was an error.

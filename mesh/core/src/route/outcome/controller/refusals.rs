@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// The latest responses of the preferred tier that show what is usual, if it has had fewer in the span being compared.
 const USUAL_RESPONSES: f64 = 200.0;
+/// If those had no refusal, this part of the usual evidence is enough. It takes some, because they can miss rare ones.
+const NEW_REFUSAL_EVIDENCE: f64 = 0.3;
 
 impl OutcomeController {
     /// Counts as failed what other tiers refuse beyond the rate of the preferred one. That tier's own refusals move nothing.
@@ -155,14 +157,8 @@ fn find_excess(
             own == class.rate(tier.total()) && own.share() >= 1.0 && usual.share().powf(own.errors) < 0.1;
         // A tier that refuses everything is as bad as one that fails everything, whatever share is usual.
         let part = || Some(own.excess_over(usual)? / (1.0 - usual.share()));
-        Some((
-            period,
-            if serves_nothing || usual.errors <= 0.0 {
-                1.0
-            } else {
-                part()?
-            },
-        ))
+        let is_new = usual.errors <= 0.0 && class.rate(tier.total()).exceeds(usual, NEW_REFUSAL_EVIDENCE);
+        Some((period, if serves_nothing || is_new { 1.0 } else { part()? }))
     });
     excesses.last()
 }

@@ -9,7 +9,8 @@ use crate::route::{
 
 /// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
 const TRIAL_RATE_MAX: f64 = 20.0;
-
+/// A route that loses fewer requests per second has little to gain, so it risks fewer in a region that may be broken.
+const FULL_TRIAL_LOSS_RATE: f64 = 0.25;
 /// The part of a silent tier's requests that another takes. The rest shows whether it hangs.
 const STAND_IN_SHARE: f64 = 0.85;
 /// A smaller share of trial requests is none.
@@ -25,7 +26,6 @@ impl OutcomeController {
         UpdateTime { elapsed, now }: UpdateTime,
         events: &mut Vec<OutcomeEvent>,
     ) {
-        let spared = self.incident.as_ref().map_or(0.5, |incident| incident.spared);
         let mut trials = vec![0.0; self.tiers.len()];
         for at in 0..self.tiers.len() {
             if let Some(other) = self.find_stand_in(at) {
@@ -55,18 +55,9 @@ impl OutcomeController {
             if !std::mem::replace(&mut state.has_no_alternative, is_kept && is_compared) && state.has_no_alternative {
                 events.push(OutcomeEvent::NoBetterTier(tier.key.clone(), state.cause()));
             }
-            // Each further alternative is tried less, since the nearest one usually decides. So is one that has turned
-            // out less promising than an unknown tier.
-            let mut left = tier.share;
-
             // Trial requests ignore sessions, and would take them from a healthy endpoint.
-            let has_trials = is_kept && !(self.is_hashed && state.has_healthy_endpoint);
-            for (position, chance) in chances.into_iter().filter(|_| has_trials) {
-                // The limit on trials fades as the alternative proves to lose fewer requests.
-                let share_max = (TRIAL_RATE_MAX / rate).max(left * chance.powi(6) * f64::from(!state.is_slow(now)));
-                let share = (left * chance * (chance / spared).min(1.0)).min(share_max);
-                trials[position] += share;
-                left = (left - share) * (1.0 - chance / 2.0);
+            if is_kept && !(self.is_hashed && state.has_healthy_endpoint) {
+                self.plan_trials(at, &chances, rate, &mut trials);
             }
         }
         for ((tier, state), trial) in self.tiers.iter_mut().zip(trials) {
@@ -75,6 +66,24 @@ impl OutcomeController {
             } else {
                 0.0
             };
+        }
+    }
+
+    /// Adds to `trials` the shares that the tier at `at` gives to its alternatives. One gets less if a nearer one is likely
+    /// to decide, or if it has turned out less promising than an unknown tier.
+    fn plan_trials(&self, at: usize, chances: &[(usize, f64)], rate: f64, trials: &mut [f64]) {
+        let spared = self.incident.as_ref().map_or(0.5, |incident| incident.spared);
+        let (tier, state) = &self.tiers[at];
+        let (mut left, is_slow) = (tier.share, state.is_slow(self.updated_at));
+        for &(other, chance) in chances {
+            // The limit on trials fades as the alternative proves to lose fewer requests.
+            let share_max = (TRIAL_RATE_MAX / rate).max(left * chance.powi(6) * f64::from(!is_slow));
+            let mut share = (left * chance * (chance / spared).min(1.0)).min(share_max);
+            if self.tiers[other].0.key.is_remote() && !is_slow {
+                share *= (state.estimate.loss.mean() * rate / FULL_TRIAL_LOSS_RATE).min(1.0);
+            }
+            trials[other] += share;
+            left = (left - share) * (1.0 - chance);
         }
     }
 
