@@ -32,6 +32,7 @@ pub use generate::{generate_scenario, shrink_scenario};
 pub use operation::Tool;
 pub use operator::OutputMetric;
 pub use recording::Recording;
+pub use reference::measure_added_loss;
 pub use run::{ProxyUnderTest, run_scenario};
 pub use scenario::Scenario;
 pub use simulation::simulate_scenario;

@@ -18,6 +18,7 @@ use anyhow::{Context, ensure};
 use clap::Parser;
 use lab::wan::{
     MixedVersions, PreviousRuns, ProxyUnderTest, Recording, Scenario, drill_scenarios, generate_scenario,
+    measure_added_loss,
     report::{self, Scoreboard},
     run_scenario, scenarios, shrink_scenario, simulate_scenario, with_tool_checks,
 };
@@ -75,7 +76,7 @@ struct ScoreboardArgs {
     /// List the scenarios and exit
     #[arg(long)]
     list: bool,
-    /// Runs per scenario and proxy
+    /// Runs per scenario and proxy. The simulation repeats a generated scenario only if it misses a bar
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// Concurrent runs
@@ -158,6 +159,12 @@ fn simulate_all(args: &ScoreboardArgs, selected: &[Scenario]) -> anyhow::Result<
             let recording = simulate_scenario(&scenario.clone().reseeded(run))?;
             eprintln!("{}", describe_run(args, scenario, &recording, scenario.name));
             board.add(scenario, "Simulation", Some(&recording));
+        }
+        if args.generated.is_some() && !board.passes(scenario, "Simulation") {
+            let (runs, points) = (args.runs, measure_added_loss(scenario, args.runs)?);
+            eprintln!(
+                "      over {runs} other timings, the worst client loses {points:+.1} points against no failover"
+            );
         }
         if args.shrink && !board.passes(scenario, "Simulation") {
             eprintln!("{:#?}", shrink_scenario(scenario.clone())?);

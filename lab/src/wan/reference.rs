@@ -21,8 +21,7 @@ const FILL_LEVELS: [f64; 3] = [0.8, 0.9, 1.0];
 /// Returns the checks of a scenario. A healthy one must also stay in its region, run nothing twice, and be as fast as
 /// without failover.
 pub(super) fn reference_checks(scenario: &Scenario) -> anyhow::Result<Vec<Check>> {
-    let own = Region::ALL.map(|region| scenario.replicas(region).into_iter().map(|it| (it, 1.0)).collect());
-    let no_failover = simulate(scenario, Routing::Fixed(&[(0, own)]))?;
+    let no_failover = simulate_without_failover(scenario)?;
     let mut checks = Vec::new();
     for client in 0..scenario.clients.len() {
         let check = Metric::FailedPercent.at_most(0.0).of_client(client);
@@ -65,6 +64,34 @@ pub(super) fn reference_checks(scenario: &Scenario) -> anyhow::Result<Vec<Check>
         checks.extend(with_bar(check, bar, &candidates[0]));
     }
     Ok(checks)
+}
+
+fn simulate_without_failover(scenario: &Scenario) -> anyhow::Result<Recording> {
+    let own = Region::ALL.map(|region| scenario.replicas(region).into_iter().map(|it| (it, 1.0)).collect());
+    simulate(scenario, Routing::Fixed(&[(0, own)]))
+}
+
+/// The most points of its requests that any client loses more than without failover, over `runs` other timings of a
+/// scenario. That tells a fault from chance, which in one run can cost a quiet client several points.
+///
+/// # Errors
+/// Fails if the scenario cannot be simulated.
+pub fn measure_added_loss(scenario: &Scenario, runs: u32) -> anyhow::Result<f64> {
+    let mut clients = vec![(0.0, 0.0); scenario.clients.len()];
+    for run in 1..=runs {
+        let scenario = scenario.clone().reseeded(run);
+        let (with, without) = (
+            simulate(&scenario, Routing::Isthmus)?,
+            simulate_without_failover(&scenario)?,
+        );
+        for (client, (added, requests)) in clients.iter_mut().enumerate() {
+            let failed = Metric::FailedRequests.at_most(0.0).of_client(client);
+            *added += failed.measure(&with) - failed.measure(&without);
+            *requests += with.samples(client, &failed.window(&with)).len() as f64;
+        }
+    }
+    let points = clients.iter().map(|(added, requests)| 100.0 * added / requests);
+    Ok(points.fold(f64::NEG_INFINITY, f64::max))
 }
 
 /// Sets the bar of `check`. One request is allowed beyond that, which for a quiet
