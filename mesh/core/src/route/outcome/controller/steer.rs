@@ -83,7 +83,7 @@ impl OutcomeController {
                 share *= (state.estimate.loss.mean() * rate / FULL_TRIAL_LOSS_RATE).min(1.0);
             }
             trials[other] += share;
-            left = (left - share) * (1.0 - chance);
+            left = (left - share) * (1.0 - chance / 2.0);
         }
     }
 
