@@ -12,6 +12,7 @@ mod occupancy;
 mod parallelism;
 mod rejection;
 mod request_limits;
+mod retry_budget;
 
 pub use concurrency::ConcurrencyLimiter;
 #[doc(hidden)]
@@ -21,6 +22,8 @@ pub use limiter::{CappedRateLimiter, relaxed_cap};
 #[doc(hidden)]
 pub use request_limits::hash_text;
 pub use request_limits::{HitsOutcome, REPORTED_MAX, ReportUrgency, RequestLimitCounters};
+#[doc(hidden)]
+pub use retry_budget::RetryBudget;
 
 #[doc(hidden)]
 pub use crate::compat::quota::*;

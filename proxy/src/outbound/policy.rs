@@ -8,7 +8,6 @@ pub(crate) mod hedge;
 pub(crate) mod latency_quantile;
 pub(crate) mod quota;
 pub(crate) mod retry;
-pub(crate) mod retry_budget;
 pub(crate) mod retry_limiter;
 pub(crate) mod retry_metrics;
 pub(crate) mod route_policy;

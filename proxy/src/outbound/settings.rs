@@ -6,6 +6,7 @@ use mesh::{
     model::{Namespace, RegionId, ServiceName},
     net::silence::SilenceLimit,
     ops::ConfigSection,
+    quota::RetryBudget,
     route::{MeshHostName, RampConfig, eject, matcher::parse_host_name},
     subscribe::{WatchInterest, demand},
 };
@@ -117,7 +118,7 @@ impl Default for OutboundConfig {
             pool_draining_max: 1024,
             pool_streams: 100,
             tries_max: 3,
-            retry_ratio: 0.2,
+            retry_ratio: RetryBudget::DEFAULT_RATIO,
             outside: true,
             capture: false,
             eject: eject::EjectionConfig::default(),

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use fastrand::Rng;
 use mesh::{
     model::{EndpointId, ServiceName, Timestamp, View, WorkloadId},
+    quota::RetryBudget,
     route::{
         ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteQuery, RouteSource, TierKey,
         TierSteering,
@@ -60,6 +61,7 @@ pub(super) struct ClientProxy {
     positions: BTreeMap<EndpointId, usize>,
     stats: Vec<Arc<SimulatedStats>>,
     pub(super) balancer: Option<SimulatedBalancer>,
+    pub(super) budget: RetryBudget,
     is_plan_stale: bool,
     now: Duration,
     /// The requests since the rate was last updated, and when that was.
@@ -110,6 +112,7 @@ impl ClientProxy {
             upstreams,
             stats: servers.iter().map(|_| Arc::default()).collect(),
             balancer: None,
+            budget: RetryBudget::new(RetryBudget::DEFAULT_RATIO),
             is_plan_stale: true,
             now: Duration::ZERO,
             requests: (0.0, Duration::ZERO),
@@ -127,7 +130,8 @@ impl ClientProxy {
             .health_state(self.now, &RampConfig::default())
     }
 
-    pub(super) fn count_request(&mut self) {
+    pub(super) fn count_request(&mut self, now: Duration) {
+        self.budget.record_request(now);
         self.requests.0 += 1.0;
     }
 

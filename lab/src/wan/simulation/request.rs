@@ -57,6 +57,13 @@ pub(super) struct Call {
 }
 
 impl Call {
+    fn can_retry(&self) -> bool {
+        match self.balancer {
+            Some(_) => self.sequence.can_retry(),
+            None => self.tried.len() < ATTEMPTS_MAX,
+        }
+    }
+
     fn pick_server(&mut self) -> Option<(usize, Fallback)> {
         let balancer = self.balancer.as_ref().filter(|_| self.sequence.can_retry())?;
         let endpoint = match self.tried.is_empty() {
@@ -133,7 +140,7 @@ impl World<'_> {
             response: None,
             attempt: None,
         });
-        self.proxies[proxy].count_request();
+        self.proxies[proxy].count_request(self.now);
         self.continue_call(call);
         call
     }
@@ -151,7 +158,7 @@ impl World<'_> {
     }
 
     fn pick_by_split(&mut self, index: usize, splits: &[FixedSplit]) -> Option<usize> {
-        let call = Some(&self.calls[index]).filter(|call| call.tried.len() < ATTEMPTS_MAX)?;
+        let call = Some(&self.calls[index]).filter(|call| call.can_retry())?;
         let (proxy, random) = (&self.proxies[call.proxy], &mut self.random);
         let seconds = self.now.as_secs_f64() + self.recording.start;
         let split = splits.iter().rfind(|it| f64::from(it.0) <= seconds).or(splits.first());
@@ -249,7 +256,8 @@ impl World<'_> {
             .balancer
             .as_ref()
             .is_some_and(|it| call.sequence.take_back(it, result, call.planned.is_get));
-        match result.is_unprocessed() || is_retriable || is_taken_back {
+        let has_budget = || call.can_retry() && self.proxies[call.proxy].budget.try_withdraw(self.now);
+        match result.is_unprocessed() || is_taken_back || is_retriable && has_budget() {
             true => self.continue_call(attempt.call),
             false => self.end_call(attempt.call),
         }

@@ -7,6 +7,7 @@ use mesh::{
     model::{Protocol, View},
     net::dial::{connect_any_address, dial_tcp},
     ops::format_error_chain,
+    quota::RetryBudget,
     route::{EgressAddressFilter, EgressRoutes, EgressRoutesCache, ExternalRoute, ExternalTarget, RouteTable},
     rules::ClientTlsSettings,
     runtime::clock,
@@ -30,7 +31,7 @@ use super::{
 use crate::{
     outbound::{
         local_reply::{DENIED_BY_RANGES, OutboundError},
-        policy::{retry_budget::RetryBudget, traffic_policy::TrafficPolicyState},
+        policy::traffic_policy::TrafficPolicyState,
         routing::state::{OutboundState, OutboundWorker},
         upstream::{backend_tls::apply_rule_verification, direct::list_alpn_protocols},
     },

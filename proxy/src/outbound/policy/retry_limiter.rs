@@ -4,12 +4,11 @@ use std::{future::poll_fn, time::Duration};
 
 use RetryDecision::{Charged, Free, Stop};
 use http::response;
-use mesh::{route::eject::MonotonicTime, rules::RouteRetryPolicy, traffic::RequestResult};
+use mesh::{quota::RetryBudget, route::eject::MonotonicTime, rules::RouteRetryPolicy, traffic::RequestResult};
 use tokio::time::Instant;
 
 use super::{
     circuit_breaker::{BoundedCounterGuard, CircuitBreaker},
-    retry_budget::RetryBudget,
     route_policy::{backoff_delay, should_retry_reset, should_retry_response},
 };
 use crate::{

@@ -10,6 +10,7 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use mesh::{
     model::{EndpointId, Service, ServiceEntry, ServiceName, View},
+    quota::RetryBudget,
     route::{DegradedCause, FailoverPlan, PlanAvailability, RouteTable, RouteTarget},
     rules::TrafficKind,
 };
@@ -17,9 +18,7 @@ use mesh::{
 use super::{active_endpoint::ActiveEndpoint, connection_lifetimes::ConnectionLifetimes};
 use crate::{
     outbound::{
-        local_reply::OutboundError,
-        policy::{retry_budget::RetryBudget, traffic_policy::TrafficPolicyState},
-        upstream::endpoint::LoadBalancer,
+        local_reply::OutboundError, policy::traffic_policy::TrafficPolicyState, upstream::endpoint::LoadBalancer,
     },
     telemetry::EdgeMetrics,
 };

@@ -5,6 +5,7 @@ mod attempts;
 use std::{net::IpAddr, sync::Arc};
 
 use mesh::{
+    quota::RetryBudget,
     route::{PlanAvailability, eject::MonotonicTime},
     rules::{LbAlgorithm, RouteRetryPolicy, RouteRule},
 };
@@ -24,7 +25,6 @@ use crate::{
         policy::{
             hash::{self, AffinityKey},
             retry::RetryState,
-            retry_budget::RetryBudget,
             traffic_policy::TrafficPolicyState,
         },
         upstream::{endpoint::RouteEndpoint, outcome::AttemptError, request, timeout::RequestDeadline},

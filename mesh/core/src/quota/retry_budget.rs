@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use mesh::quota::GcraLimiter;
+use super::GcraLimiter;
 
 /// Length of one counting window.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -15,7 +15,7 @@ const FLOOR_PER_SECOND: f64 = 10.0;
 /// Limits retries to a ratio of the requests in the last 10 s, plus a fixed minimum. Approximates a sliding window with
 /// two buckets; a count may be lost when they rotate.
 #[derive(Debug)]
-pub(crate) struct RetryBudget {
+pub struct RetryBudget {
     ratio: f64,
     floor: GcraLimiter,
     window: AtomicU64,
@@ -24,7 +24,11 @@ pub(crate) struct RetryBudget {
 }
 
 impl RetryBudget {
-    pub(crate) fn new(ratio: f64) -> Self {
+    /// The default of `outbound.retry_ratio`.
+    pub const DEFAULT_RATIO: f64 = 0.2;
+
+    #[must_use]
+    pub fn new(ratio: f64) -> Self {
         Self {
             ratio,
             floor: GcraLimiter::new(FLOOR_PER_SECOND, FLOOR_PER_SECOND),
@@ -52,13 +56,13 @@ impl RetryBudget {
         (slot, 1.0 - passed)
     }
 
-    pub(crate) fn record_request(&self, now: Duration) {
+    pub fn record_request(&self, now: Duration) {
         let (slot, _) = self.rotate(now);
         self.requests[slot].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Withdraws one retry, or returns `false` if the budget is exhausted.
-    pub(crate) fn try_withdraw(&self, now: Duration) -> bool {
+    pub fn try_withdraw(&self, now: Duration) -> bool {
         let (slot, old) = self.rotate(now);
         let sum = |counts: &[AtomicU64; 2]| {
             #[expect(clippy::cast_precision_loss, reason = "counts cover only 10 s")]
