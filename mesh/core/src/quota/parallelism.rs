@@ -185,6 +185,11 @@ impl ParallelismEstimate {
     /// Counts a rejection, and returns whether its kind gets nothing else. That is an error, and no sign of overload.
     pub(super) fn is_always_rejected(&mut self, kind: RequestKind) -> bool {
         self.find_model(kind).is_none_or(|model| {
+            // It has kept its latency because the application has no queue, and does need a worker.
+            if model.role == KindRole::Bypassing {
+                model.role = KindRole::Queued;
+                model.fits.iter_mut().for_each(|fit| fit.cost = 0.0);
+            }
             model.rejections = model.rejections.saturating_add(1);
             model.rejections > REJECTIONS_IN_A_ROW
         })
