@@ -293,6 +293,20 @@ fn traffic_returns_to_a_cold_cache_and_for_a_quiet_client() {
 }
 
 #[test]
+fn working_replicas_stay_in_use_when_no_region_has_room() {
+    let _core = reserve_cores(1);
+    for name in ["returns-into-hang", "deep-overload", "full-and-refusing"] {
+        assert_simulated(&find_scenario(name));
+    }
+}
+
+#[test]
+fn kind_that_is_rejected_does_not_bypass_the_limit() {
+    let _core = reserve_cores(1);
+    assert_simulated(&find_scenario("refuge-rejects"));
+}
+
+#[test]
 fn endpoint_is_ejected_neither_twice_for_one_failure_nor_for_overload() {
     let _core = reserve_cores(1);
     assert_simulated(&find_scenario("brief-errors"));

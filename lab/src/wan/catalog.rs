@@ -5,6 +5,7 @@ mod drills;
 mod recovery;
 mod refusals;
 mod restraint;
+mod scarcity;
 mod shrunk;
 mod tcp;
 mod tools;
@@ -49,6 +50,7 @@ pub fn scenarios() -> Vec<Scenario> {
         applications::scenarios(),
         refusals::scenarios(),
         restraint::scenarios(),
+        scarcity::scenarios(),
         tcp::scenarios(),
         recovery::scenarios(),
         shrunk::scenarios(),

@@ -274,7 +274,7 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
     }
 
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.
-    /// For a retry, a stalled endpoint counts as ejected.
+    /// For a retry, an endpoint counts as ejected if it has stalled or its tier is down.
     fn search_all_tiers(
         &self,
         key: Option<u64>,
@@ -288,7 +288,8 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
         let tiers = tiers.iter().map(|(_, tier)| *tier);
         for with_ejected in [false, true] {
             let usable = |endpoint: &E| {
-                let is_out = endpoint.is_ejected() || !tried.is_empty() && endpoint.is_stalled();
+                let is_down = || endpoint.is_stalled() || endpoint.standing().is_tier_down;
+                let is_out = endpoint.is_ejected() || !tried.is_empty() && is_down();
                 (with_ejected || !is_out) && !was_tried(endpoint) && avoid.allows(endpoint, tried)
             };
             if let RetryEndpointExclusion::UnresponsiveSince(since) = avoid {

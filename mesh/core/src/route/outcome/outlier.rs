@@ -41,7 +41,9 @@ pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, s
             && loss(&rest) <= loss(own) * REST_LOSS_MAX
             && log_likelihood_ratio(own, loss(all)) + log_likelihood_ratio(&rest, loss(all)) >= significance
     };
-    let spans = endpoint.cumulative().zip(tier.cumulative());
+    // One that is new, or has just returned, had no part in the others' earlier successes.
+    let oldest = endpoint.0.iter().rposition(|counts| counts.total() > 0.0)?;
+    let spans = endpoint.cumulative().zip(tier.cumulative()).take(oldest + 1);
     let is_whole =
         |(own, all): &(OutcomeCounts, OutcomeCounts)| own.total().max(all.total() / size as f32) <= SPAN_ATTEMPTS_MAX;
     spans.take_while(is_whole).find(is_worse).map(|(own, _)| own.cause())

@@ -85,15 +85,18 @@ impl OutcomeController {
         now: MonotonicTime,
         events: &mut Vec<OutcomeEvent>,
     ) {
+        let has_room = |(tier, it): &(PlannedTier, TierState)| {
+            tier.is_available && it.steering.diverted.is_none() && !it.estimate.is_down() && !it.is_shedding(now)
+        };
+        // Ejecting an overloaded endpoint would leave even less capacity.
+        let lacks_capacity = self.tiers[at].1.is_shedding(now) && !self.tiers.iter().any(has_room);
+        let is_overloaded = |history: &OutcomeHistory| lacks_capacity && loses_only_excess(history);
         let refusing = self.find_refusing_endpoint(at, now);
         let (tier, state) = &mut self.tiers[at];
         let endpoints = |ejection| {
             let ids = tier.endpoints.iter().filter(move |it| it.1 == ejection);
             ids.filter_map(|(id, _)| histories.get_key_value(id))
         };
-        // Ejecting an overloaded endpoint would leave even less capacity.
-        let is_shedding = state.is_shedding(now);
-        let is_overloaded = |history: &OutcomeHistory| is_shedding && rejects_excess(history);
         let all = OutcomeHistory::sum(endpoints(None).map(|(_, history)| history));
         let (size, mut in_use) = (endpoints(None).count(), Vec::new());
         for (id, history) in endpoints(None) {
@@ -214,10 +217,10 @@ fn is_healthy(history: &OutcomeHistory) -> bool {
     latest.succeeded >= 5.0 && latest.lost() <= 0.0
 }
 
-/// Whether an endpoint has served most requests in the last seconds, and has rejected the others.
-fn rejects_excess(history: &OutcomeHistory) -> bool {
+/// Whether an endpoint has served a fifth of its requests in the last seconds, and most others were rejected or stalled.
+fn loses_only_excess(history: &OutcomeHistory) -> bool {
     let latest = history.within(Duration::from_secs(2));
-    latest.is_mostly_rejected() && latest.succeeded - latest.client_errors > latest.total() / 2.0
+    latest.failed <= latest.lost() / 2.0 && latest.succeeded - latest.client_errors > latest.total() / 5.0
 }
 
 /// Whether more than one of an endpoint's last ten attempts was an error.
