@@ -237,8 +237,8 @@ impl EndpointPool {
         tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
             let opened = tokio::select! {
                 biased; // A dial that is no longer needed must not record a failure.
-                () = endpoint_pool.resumed.notified() => Err(cancelled_error(&upstream)),
-                opened = PooledConnection::open(&pool, &pool.dialer, &endpoint_pool, &upstream) => opened,
+                () = endpoint_pool.resumed.notified() => None,
+                opened = PooledConnection::open(&pool, &pool.dialer, &endpoint_pool, &upstream) => Some(opened),
             };
             let running = endpoint_pool.finish_dial(opened, upstream.connection_requests_max);
             endpoint_pool.run_connection(&pool, &upstream, running).await;
@@ -316,9 +316,10 @@ impl EndpointPool {
     }
 
     /// Gives the result of a dial to as many waiters as its connection can take, and adds the connection to the pool.
+    /// `None` is a cancelled dial, whose waiters look for a connection again.
     fn finish_dial(
         &self,
-        opened: Result<(Arc<PooledConnection>, ConnectionDriver), UpstreamDialError>,
+        opened: Option<Result<(Arc<PooledConnection>, ConnectionDriver), UpstreamDialError>>,
         requests_max: Option<u32>,
     ) -> Option<(Arc<ConnectionStatus>, ConnectionDriver)> {
         let capacity = requests_max.unwrap_or(u32::MAX);
@@ -331,13 +332,14 @@ impl EndpointPool {
         };
         for waiter in waiters.into_iter().filter(|waiter| !waiter.is_closed()) {
             let result = match &opened {
-                Ok((new, _)) if new.status().requests_in_flight() >= new.transport.stream_limit() => None,
-                Ok((new, _)) => Some(Ok(ConnectionLease::new(new, requests_max))),
-                Err(error) => Some(Err(error.clone())),
+                Some(Ok((new, _))) if new.status().requests_in_flight() >= new.transport.stream_limit() => None,
+                Some(Ok((new, _))) => Some(Ok(ConnectionLease::new(new, requests_max))),
+                Some(Err(error)) => Some(Err(error.clone())),
+                None => None,
             };
             let _ = waiter.send(result); // The request was cancelled.
         }
-        self.add_opened(opened)
+        self.add_opened(opened?)
     }
 
     /// Adds the connection of a successful dial to the pool, and returns what [`Self::run_connection`] needs.
