@@ -92,7 +92,7 @@ impl AdaptiveLimit {
         let has_lapsed = self
             .reached_at
             .is_some_and(|at| now > at + self.stall_time(limit as u32));
-        if has_lapsed || now > self.stalls_at || !self.estimate.has_queued() && now >= self.short_queue_until {
+        if has_lapsed || now > self.stalls_at || !self.has_queue(now) {
             (self.reached_at, self.long_queue) = (None, None);
         } else if (is_reached || self.long_queue.is_some_and(is_standing)) && self.reached_at.replace(now).is_none() {
             self.estimate.begin_experiment();
@@ -109,7 +109,7 @@ impl AdaptiveLimit {
 
     /// The limit for requests that another zone could serve without waiting.
     pub(super) fn nearby_limit(&self, now: Duration) -> Option<u32> {
-        let applies = self.estimate.has_queued() && now <= self.stalls_at;
+        let applies = self.has_queue(now) && now <= self.stalls_at;
         applies.then(|| self.with_queue(0.0, NEARBY_DELAY_MIN) as u32)
     }
 
@@ -148,7 +148,7 @@ impl AdaptiveLimit {
         }
         // A hang has no responses that take nearly as long.
         if (self.service_time()..self.latency * 2.5).contains(&waited)
-            && f64::from(call.concurrency) > self.short_queue(now)
+            && f64::from(call.concurrency) > self.tight_queue()
             && (self.estimate.has_queued() || f64::from(self.backlog(now)) > CHANCE_REQUESTS)
         {
             (self.short_queue_until, self.reached_at) = (now + SHORT_QUEUE_TIME, Some(now));
@@ -241,15 +241,29 @@ impl AdaptiveLimit {
 
     /// The fewest requests in flight that keep the workers busy.
     fn short_queue(&self, now: Duration) -> f64 {
-        if !self.estimate.has_queued() {
+        if now < self.short_queue_until {
+            self.tight_queue()
+        } else if self.estimate.has_queued() {
+            self.with_queue(QUEUE_PER_WORKER, QUEUE_DELAY_MIN) + 1.0
+        } else {
             // It doubles with each round of prompt responses, as in TCP's slow start.
-            return self.with_queue(1.0, 2.0 * QUEUE_DELAY_MIN) + 2.0;
+            self.with_queue(1.0, 2.0 * QUEUE_DELAY_MIN) + 2.0
         }
-        let per_worker = match now < self.short_queue_until {
-            true => SHORT_QUEUE_PER_WORKER,
-            false => QUEUE_PER_WORKER,
+    }
+
+    /// The same after a timeout. If every request that waits times out, no response shows a queue, and the concurrency that
+    /// is still served stands in for the workers.
+    fn tight_queue(&self) -> f64 {
+        let served = match self.estimate.has_queued() {
+            true => 1.0,
+            false => (self.concurrency / self.estimate.workers()).max(1.0),
         };
-        self.with_queue(per_worker, QUEUE_DELAY_MIN) + 1.0
+        self.with_queue(SHORT_QUEUE_PER_WORKER, QUEUE_DELAY_MIN) * served + 1.0
+    }
+
+    /// Whether responses or timeouts have shown a queue.
+    fn has_queue(&self, now: Duration) -> bool {
+        self.estimate.has_queued() || now < self.short_queue_until
     }
 
     /// Leaves room above the guests' limit for random arrivals.
@@ -267,7 +281,7 @@ impl AdaptiveLimit {
     /// ones are gone.
     fn available(&self, limit: f64, now: Duration) -> u32 {
         let raise_rounds = RAISE_ROUNDS[usize::from(now < self.short_queue_until)];
-        let limit = if !self.estimate.has_queued() {
+        let limit = if !self.has_queue(now) {
             // Until a queue shows, every other round looks for it.
             limit.max(self.concurrency * 2.0 * f64::from(self.round % 2))
         } else if self.round % LOWER_ROUNDS == 3 {

@@ -297,5 +297,5 @@ fn one_response_ends_the_backlog_of_an_application_that_cancels_requests() {
         },
         ended,
     );
-    assert!(limit.current(0, ended) > Some(3));
+    assert_eq!(limit.current(0, ended), Some(3), "the tight limit, without the backlog");
 }
