@@ -122,7 +122,7 @@ impl<W> AdmissionGate<W> {
         }
         let is_guest = !caller.is_local && now < self.local_until;
         let is_spillover = caller.fallback != Fallback::None && !caller.is_local;
-        let has_room = self.has_room(is_guest, is_spillover, now);
+        let has_room = self.has_room(kind, is_guest, is_spillover, now);
         let bypasses = self.queue_limit.estimate.role(kind) == KindRole::Bypassing;
         if has_room && !bypasses && caller.fallback == Fallback::Nearby && self.redirects(now) {
             return GateDecision::Redirected;
@@ -183,15 +183,15 @@ impl<W> AdmissionGate<W> {
     pub fn admit_next(&mut self, now: Duration) -> Option<(W, Admission)> {
         let class = self.waiters.iter().position(|waiters| !waiters.is_empty())?;
         let is_guest = class == 1 && now < self.local_until;
-        if !self.has_room(is_guest, false, now) {
+        // Guests leave after their hold, so the oldest is always about to.
+        let next = match is_guest || now < self.newest_first_until {
+            true => self.waiters[class].len() - 1,
+            false => 0,
+        };
+        if !self.has_room(self.waiters[class][next].1, is_guest, false, now) {
             return None;
         }
-        let waiters = &mut self.waiters[class];
-        // Guests leave after their hold, so the oldest is always about to.
-        let (waiter, kind, since) = match is_guest || now < self.newest_first_until {
-            true => waiters.pop_back()?,
-            false => waiters.pop_front()?,
-        };
+        let (waiter, kind, since) = self.waiters[class].remove(next)?;
         let mut admission = self.admit(kind, false, is_guest, now);
         admission.waited = now.saturating_sub(since);
         Some((waiter, admission))
@@ -256,20 +256,23 @@ impl<W> AdmissionGate<W> {
         redirects
     }
 
-    fn has_room(&mut self, is_guest: bool, is_spillover: bool, now: Duration) -> bool {
+    fn has_room(&mut self, kind: RequestKind, is_guest: bool, is_spillover: bool, now: Duration) -> bool {
         let in_flight = self.occupancy.count();
         let mut limit = self.queue_limit.limit_beside(self.occupancy.guests(), in_flight, now);
         if is_guest || is_spillover && limit.is_some() {
             limit = self.queue_limit.guest_limit(now);
         }
-        limit.is_none_or(|limit| in_flight < limit) && self.rejection_limit.has_room(in_flight, is_guest, now)
+        limit.is_none_or(|limit| in_flight < limit)
+            && (self.queue_limit.estimate.is_unlimited(kind) || self.rejection_limit.has_room(in_flight, is_guest, now))
     }
 
     fn admit(&mut self, kind: RequestKind, is_excess: bool, is_guest: bool, now: Duration) -> Admission {
         let number =
             (self.queue_limit.estimate.role(kind) == KindRole::Queued).then(|| self.occupancy.begin(is_guest, now));
         self.uncounted += u32::from(number.is_none());
-        self.rejection_limit.charge(now);
+        if !self.queue_limit.estimate.is_unlimited(kind) {
+            self.rejection_limit.charge(now);
+        }
         let call = AdmittedCall {
             started: now,
             // Those that bypass one queue may have another.

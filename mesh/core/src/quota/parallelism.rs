@@ -114,6 +114,7 @@ struct KindModel {
     role: KindRole,
     /// Its rejections since its last response.
     rejections: u8,
+    was_rejected: bool,
 }
 
 impl KindModel {
@@ -190,9 +191,15 @@ impl ParallelismEstimate {
                 model.role = KindRole::Queued;
                 model.fits.iter_mut().for_each(|fit| fit.cost = 0.0);
             }
-            model.rejections = model.rejections.saturating_add(1);
+            (model.rejections, model.was_rejected) = (model.rejections.saturating_add(1), true);
             model.rejections > REJECTIONS_IN_A_ROW
         })
+    }
+
+    /// Whether a kind is apart from the queue and was never rejected. The application's own limit may cover only the others.
+    pub(super) fn is_unlimited(&self, kind: RequestKind) -> bool {
+        let model = self.kinds.iter().find(|model| model.kind == kind);
+        model.is_some_and(|model| model.role != KindRole::Queued && !model.was_rejected)
     }
 
     fn find_model(&mut self, kind: RequestKind) -> Option<&mut KindModel> {
@@ -239,6 +246,7 @@ impl ParallelismEstimate {
                 mean_service_time: latency as f32,
                 role: KindRole::Uncounted,
                 rejections: 0,
+                was_rejected: false,
             });
         }
         let at = known.unwrap_or(self.kinds.len() - 1);
