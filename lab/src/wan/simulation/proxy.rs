@@ -223,6 +223,12 @@ impl ClientProxy {
         }
     }
 
+    pub(super) fn mark_guest(&mut self, at: usize, ticket: &mut AttemptTicket) {
+        if let Some(sample) = &mut ticket.sample {
+            self.upstreams[at].window.mark_guest(sample);
+        }
+    }
+
     pub(super) fn record_headers(&mut self, at: usize, ticket: &mut AttemptTicket, phase: AttemptPhase, now: Duration) {
         let upstream = &mut self.upstreams[at];
         let latency = if ticket.is_connection {

@@ -192,6 +192,9 @@ impl World<'_> {
             stage: Stage::Sent,
             ticket: proxy.begin_attempt(server, kind_of(planned), fallback == Fallback::None, self.now),
         });
+        if self.calls[call].is_guest {
+            proxy.mark_guest(server, &mut self.attempts[attempt].ticket);
+        }
         self.attempts[attempt].ticket.is_connection = self.scenario.protocol == Protocol::Tcp;
         self.waiting_reads.extend(planned.is_get.then_some(attempt));
         self.calls[call].tried.push(server);

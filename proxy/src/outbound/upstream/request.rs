@@ -195,6 +195,11 @@ pub(crate) async fn send_attempt(
         }
     };
     let mut sample = endpoint.sampler.begin(client.health(), || call.kind(), sampling, began);
+    if let Some(sample) = &mut sample
+        && call.head.headers.contains_key(headers::GUEST)
+    {
+        sample.mark_guest();
+    }
     let mut upload = match call.upgrade {
         Some(_) if !is_upgrade || call.upgrade_body().is_some() => BodyTransfer::Flushing,
         _ => BodyTransfer::for_body(request),

@@ -93,6 +93,10 @@ impl SampledAttempt {
         self.sampler.window.lock().record_progress(&mut self.id, phase, now);
     }
 
+    pub(crate) fn mark_guest(&mut self) {
+        self.sampler.window.lock().mark_guest(&mut self.id);
+    }
+
     /// Ends the attempt, if it is sampled.
     pub(crate) fn finish(sample: &mut Option<Box<Self>>, outcome: AttemptOutcome) {
         if let Some(mut sample) = sample.take() {

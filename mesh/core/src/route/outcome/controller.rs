@@ -170,6 +170,7 @@ impl OutcomeController {
             round_trip: tier.round_trip.max(alternative_trip),
             own_round_trip: tier.round_trip,
             is_on_trial: state.steering.diverted.is_some() || self.incident.is_some() && tier.share < 0.25,
+            is_local: !tier.key.is_remote(),
             tier_responded: state.responded_at,
             now,
         };

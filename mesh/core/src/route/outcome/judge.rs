@@ -43,6 +43,8 @@ pub(super) struct Judge<'a> {
     /// The round trip to the endpoint or to the nearest alternative, whichever is longer.
     pub(super) round_trip: Duration,
     pub(super) own_round_trip: Duration,
+    /// The tier is in the client's region.
+    pub(super) is_local: bool,
     /// The latest success of any endpoint in the tier.
     pub(super) tier_responded: MonotonicTime,
     /// The tier is compared with others. Its stalls must then show as soon as its successes do.
@@ -212,8 +214,11 @@ impl Judge<'_> {
             if sample.outcome == AttemptOutcome::Succeeded {
                 count(age, |it| &mut it.succeeded);
             }
+            // Guests wait or are turned away so that the region's own clients need not. That must not send those abroad.
+            let yields = sample.is_guest && self.is_local && self.tier_responded + STALL_TIME_MIN > since;
             match sample.outcome {
                 _ if !self.evidence.errors => {}
+                AttemptOutcome::Rejected if yields => {}
                 AttemptOutcome::Succeeded if sample.is_refused => count(age, |it| &mut it.client_errors),
                 AttemptOutcome::Succeeded if sample.is_redirect => count(age, |it| &mut it.redirects),
                 AttemptOutcome::Ignored if sample.is_refused => count(age, |it| &mut it.denied),
@@ -222,7 +227,8 @@ impl Judge<'_> {
                 AttemptOutcome::Rejected => count(age, |it| &mut it.rejected),
                 _ => {}
             }
-            if !self.evidence.latency || sample.outcome != AttemptOutcome::Succeeded && !is_unanswered(sample) {
+            let is_timed = sample.outcome == AttemptOutcome::Succeeded || is_unanswered(sample);
+            if !self.evidence.latency || !is_timed || yields {
                 continue;
             }
             let usual = (wait > ABANDONED_MIN)

@@ -1,5 +1,6 @@
 //! Runs one client's controller against simulated tiers, in steps of 10 ms.
 
+mod guests;
 mod scenarios;
 
 use std::time::Duration;

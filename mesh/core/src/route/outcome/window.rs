@@ -38,6 +38,8 @@ pub(crate) struct Sample {
     /// The application responded with a client error, or its proxy denied the request.
     pub(crate) is_refused: bool,
     pub(crate) is_redirect: bool,
+    /// It serves a guest of this region, and gets only the room that the services below have to spare.
+    pub(crate) is_guest: bool,
 }
 
 impl Sample {
@@ -99,6 +101,7 @@ impl OutcomeWindow {
             is_learned: false,
             is_refused: false,
             is_redirect: false,
+            is_guest: false,
         })
     }
 
@@ -107,6 +110,15 @@ impl OutcomeWindow {
         id.end_wait(now);
         id.sample.phase = phase;
         id.sample.is_learned |= phase == AttemptPhase::Queue;
+        if let Some(sample) = self.find(id) {
+            *sample = id.sample;
+        }
+    }
+
+    /// Records that an attempt is made for a guest.
+    #[doc(hidden)]
+    pub fn mark_guest(&mut self, id: &mut SampleId) {
+        id.sample.is_guest = true;
         if let Some(sample) = self.find(id) {
             *sample = id.sample;
         }
