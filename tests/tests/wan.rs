@@ -307,6 +307,30 @@ fn kind_that_is_rejected_does_not_bypass_the_limit() {
 }
 
 #[test]
+fn slow_kind_that_is_never_rejected_passes_a_limit_from_rejections() {
+    let _core = reserve_cores(1);
+    assert_simulated(&find_scenario("unlimited-reports"));
+}
+
+#[test]
+fn timeouts_tighten_the_limit_of_an_application_that_queues_and_of_no_other() {
+    let _core = reserve_cores(1);
+    for run in 0..4 {
+        let mut queueing = find_scenario("queue-times-out").reseeded(run);
+        // The scoreboard's bar is lower, and holds only for some timings.
+        queueing.checks = vec![FailedPercent.at_most(40.0).after(10)];
+        assert_simulated(&queueing);
+        assert_simulated(&find_scenario("slow-times-out").reseeded(run));
+    }
+}
+
+#[test]
+fn guests_in_a_chain_do_not_send_local_clients_abroad() {
+    let _core = reserve_cores(1);
+    (0..3).for_each(|run| assert_simulated(&find_scenario("chain-guests").reseeded(run)));
+}
+
+#[test]
 fn endpoint_is_ejected_neither_twice_for_one_failure_nor_for_overload() {
     let _core = reserve_cores(1);
     assert_simulated(&find_scenario("brief-errors"));

@@ -1,5 +1,6 @@
 //! The scenarios of the scoreboard, with their bars.
 
+mod admission;
 mod applications;
 mod drills;
 mod recovery;
@@ -48,6 +49,7 @@ pub fn scenarios() -> Vec<Scenario> {
         policies(),
         outages(),
         applications::scenarios(),
+        admission::scenarios(),
         refusals::scenarios(),
         restraint::scenarios(),
         scarcity::scenarios(),

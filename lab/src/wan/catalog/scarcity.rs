@@ -15,7 +15,7 @@ use crate::wan::{
     topology::Region::{Eu, Us},
 };
 
-const WRITER: ClientSpec = ClientSpec {
+pub(super) const WRITER: ClientSpec = ClientSpec {
     rate: 40.0,
     is_random: true,
     write_share: 1.0,
