@@ -32,7 +32,7 @@ pub use generate::{generate_scenario, shrink_scenario};
 pub use operation::Tool;
 pub use operator::OutputMetric;
 pub use recording::Recording;
-pub use reference::measure_added_loss;
+pub use reference::{measure_added_loss, simulate_control};
 pub use run::{ProxyUnderTest, run_scenario};
 pub use scenario::Scenario;
 pub use simulation::simulate_scenario;

@@ -20,7 +20,7 @@ use lab::wan::{
     MixedVersions, PreviousRuns, ProxyUnderTest, Recording, Scenario, drill_scenarios, generate_scenario,
     measure_added_loss,
     report::{self, Scoreboard},
-    run_scenario, scenarios, shrink_scenario, simulate_scenario, with_tool_checks,
+    run_scenario, scenarios, shrink_scenario, simulate_control, simulate_scenario, with_tool_checks,
 };
 use parking_lot::Mutex;
 
@@ -70,6 +70,9 @@ struct ScoreboardArgs {
     /// With --simulate and --generated: print the simplest form of each scenario that still misses a bar
     #[arg(long, requires_all = ["simulate", "generated"])]
     shrink: bool,
+    /// With --simulate and --generated: judge another run without failover instead, to show how often chance misses a bar
+    #[arg(long, requires_all = ["simulate", "generated"], conflicts_with = "shrink")]
+    control: bool,
     /// Run each scenario for this long. With --tools, an incident always lasts 15 s
     #[arg(long, value_name = "N")]
     seconds: Option<u32>,
@@ -153,14 +156,19 @@ fn select_scenarios(args: &ScoreboardArgs) -> anyhow::Result<Vec<Scenario>> {
 
 fn simulate_all(args: &ScoreboardArgs, selected: &[Scenario]) -> anyhow::Result<ExitCode> {
     let mut board = Scoreboard::default();
+    let simulate = if args.control {
+        simulate_control
+    } else {
+        simulate_scenario
+    };
     for scenario in selected {
         // The bars of a generated scenario hold for its own seed.
         for run in 0..if args.generated.is_some() { 1 } else { args.runs } {
-            let recording = simulate_scenario(&scenario.clone().reseeded(run))?;
+            let recording = simulate(&scenario.clone().reseeded(run))?;
             eprintln!("{}", describe_run(args, scenario, &recording, scenario.name));
             board.add(scenario, "Simulation", Some(&recording));
         }
-        if args.generated.is_some() && !board.passes(scenario, "Simulation") {
+        if args.generated.is_some() && !args.control && !board.passes(scenario, "Simulation") {
             let (runs, points) = (args.runs, measure_added_loss(scenario, args.runs)?);
             eprintln!(
                 "      over {runs} other timings, the worst client loses {points:+.1} points against no failover"

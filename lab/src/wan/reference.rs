@@ -6,7 +6,7 @@ use super::{
     check::{Check, Metric},
     recording::Recording,
     scenario::{Event, Scenario},
-    simulation::{FixedSplit, Routing, simulate},
+    simulation::{FixedSplit, Routing, simulate, simulate_with_draws},
     topology::{Region, Replica},
 };
 
@@ -67,8 +67,22 @@ pub(super) fn reference_checks(scenario: &Scenario) -> anyhow::Result<Vec<Check>
 }
 
 fn simulate_without_failover(scenario: &Scenario) -> anyhow::Result<Recording> {
+    simulate(scenario, Routing::Fixed(&[own_region_split(scenario)]))
+}
+
+/// Runs a scenario without failover, as its reference did, but with other draws of the load balancers. If this run loses
+/// more than the reference, that is chance.
+///
+/// # Errors
+/// Fails if the scenario cannot be simulated.
+pub fn simulate_control(scenario: &Scenario) -> anyhow::Result<Recording> {
+    let draws = !u64::from(scenario.seed);
+    simulate_with_draws(scenario, Routing::Fixed(&[own_region_split(scenario)]), draws)
+}
+
+fn own_region_split(scenario: &Scenario) -> FixedSplit {
     let own = Region::ALL.map(|region| scenario.replicas(region).into_iter().map(|it| (it, 1.0)).collect());
-    simulate(scenario, Routing::Fixed(&[(0, own)]))
+    (0, own)
 }
 
 /// The most points of its requests that any client loses more than without failover, over `runs` other timings of a

@@ -63,12 +63,17 @@ pub fn simulate_scenario(scenario: &Scenario) -> anyhow::Result<Recording> {
 }
 
 pub(super) fn simulate(scenario: &Scenario, routing: Routing<'_>) -> anyhow::Result<Recording> {
+    simulate_with_draws(scenario, routing, scenario.seed.into())
+}
+
+/// `draws` seeds the proxies' random choices. The requests, and which of them fail, do not depend on it.
+pub(super) fn simulate_with_draws(scenario: &Scenario, routing: Routing<'_>, draws: u64) -> anyhow::Result<Recording> {
     if !scenario.can_be_simulated() {
         bail!("scenario {} runs only in the lab", scenario.name);
     }
     // The load balancers draw from it.
-    fastrand::seed(!u64::from(scenario.seed));
-    let mut world = World::new(scenario, routing)?;
+    fastrand::seed(!draws);
+    let mut world = World::new(scenario, routing, draws)?;
     while let Some(Reverse((now, step))) = world.queue.pop() {
         world.now = now;
         world.handle(world.steps[step]);
@@ -122,7 +127,7 @@ struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    fn new(scenario: &'a Scenario, routing: Routing<'a>) -> anyhow::Result<Self> {
+    fn new(scenario: &'a Scenario, routing: Routing<'a>, draws: u64) -> anyhow::Result<Self> {
         let of_region = |region| [scenario.replicas(region), scenario.relay_replicas(region)].concat();
         let replicas = Region::ALL.map(of_region).concat();
         let mut callers: Vec<_> = scenario.clients.iter().map(|it| (it.region, scenario.relays)).collect();
@@ -142,7 +147,7 @@ impl<'a> World<'a> {
         let mut world = Self {
             scenario,
             routing,
-            random: Rng::with_seed(scenario.seed.into()),
+            random: Rng::with_seed(draws),
             now: Duration::ZERO,
             queue: BinaryHeap::new(),
             steps: Vec::new(),
