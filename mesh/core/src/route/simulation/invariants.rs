@@ -1,5 +1,7 @@
 //! What must hold in every run. Each check returns its violations.
 
+use std::collections::BTreeSet;
+
 use super::{
     report::{DirectionChange, Phase, Report, RequestCounts},
     scenario::{ClientLoad, Fault, REGIONS, Scenario},
@@ -58,7 +60,8 @@ fn check_hold_down(_: &Scenario, report: &Report) -> Vec<String> {
 fn check_stability(scenario: &Scenario, report: &Report) -> Vec<String> {
     let busy = scenario.loads.iter().filter(|load| matches!(load, ClientLoad::Busy(_)));
     let stray = report.find_stray_changes(scenario);
-    if stray.len() <= busy.count().div_ceil(PROXIES_PER_STRAY_CHANGE) {
+    let proxies: BTreeSet<_> = stray.iter().map(|(proxy, _)| proxy).collect();
+    if proxies.len() <= busy.count().div_ceil(PROXIES_PER_STRAY_CHANGE) {
         return Vec::new();
     }
     let unstable = report.changes.iter().filter(|(key, _)| stray.contains(key));
