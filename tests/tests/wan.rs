@@ -12,7 +12,8 @@ use lab::wan::{
     OutputMetric::{ExitCode, ReportError, SecondsToName},
     ProxyUnderTest,
     Region::{Ap, Eu, Us},
-    Scenario, drill_scenarios, generate_scenario, report, run_scenario, scenarios, simulate_scenario, with_tool_checks,
+    Scenario, drill_scenarios, generate_scenario, measure_added_loss, report, run_scenario, scenarios,
+    simulate_scenario, with_tool_checks,
 };
 use test_support::require;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -255,10 +256,21 @@ fn generated_scenarios_meet_their_references_in_the_simulation() {
     // Among them are guests that meet a chain or a refuge that slows down, a refuge that hangs while it looks
     // full, and one with a single full replica.
     for seed in [
-        1, 2, 3, 4, 5, 7, 26, 95, 124, 201, 221, 258, 277, 397, 551, 651, 688, 796, 828, 892,
+        1, 2, 3, 4, 5, 7, 26, 95, 124, 201, 221, 258, 277, 551, 651, 688, 796, 828, 892,
     ] {
         assert_simulated(&generate_scenario(seed).expect("the references can be computed"));
     }
+}
+
+#[test]
+fn hang_that_ends_within_the_timeout_costs_a_chain_little_more_than_waiting() {
+    let _core = reserve_cores(1);
+    let mut scenario = generate_scenario(397).expect("the references can be computed");
+    // The first client loses about one point more than without failover, so chance decides whether one run meets that bar.
+    let points = measure_added_loss(&scenario, 8).expect("the scenario can be simulated");
+    assert!(points <= 1.5, "{points}");
+    scenario.checks.retain(|check| check.client != 0);
+    assert_simulated(&scenario);
 }
 
 #[test]
