@@ -26,9 +26,8 @@ pub(super) struct PackedSelectors {
 pub(super) struct PackedSelector {
     /// A selector of the same namespace.
     template: Arc<ConfigObject>,
-    name: Box<str>,
-    /// Without what it has in common with the template.
-    body: Box<str>,
+    /// The name, a quote, and the body without what it has in common with the template.
+    text: Box<str>,
     created_at: Timestamp,
     generation: u64,
     parsed: OnceLock<Arc<ParsedObject>>,
@@ -45,9 +44,9 @@ impl Eq for PackedSelector {}
 
 impl PackedSelector {
     fn new(object: &ConfigObject, template: Arc<ConfigObject>) -> Self {
+        let body = remove_common_parts(&object.body, &template.body);
         Self {
-            name: object.id.name().into(),
-            body: toggle_common_parts(&object.body, &template.body).into(),
+            text: [object.id.name(), &body].join("\"").into(),
             template,
             created_at: object.created_at,
             generation: object.generation,
@@ -55,16 +54,24 @@ impl PackedSelector {
         }
     }
 
+    fn name_and_body(&self) -> (&str, &str) {
+        self.text.split_once('"').unwrap_or_default()
+    }
+
+    fn name(&self) -> &str {
+        self.name_and_body().0
+    }
+
     fn key(&self) -> (&Namespace, &str) {
-        (self.template.id.namespace(), &*self.name)
+        (self.template.id.namespace(), self.name())
     }
 
     pub(super) fn object(&self) -> ConfigObject {
-        let other = &self.template.id;
-        let id = ObjectId::new(KIND, other.namespace().clone(), &self.name, other.region().clone());
+        let ((name, body), other) = (self.name_and_body(), &self.template.id);
+        let id = ObjectId::new(KIND, other.namespace().clone(), name, other.region().clone());
         ConfigObject {
             id: id.expect("the name is from an ID"),
-            body: toggle_common_parts(&self.body, &self.template.body).into(),
+            body: restore_common_parts(body, &self.template.body).into(),
             created_at: self.created_at,
             generation: self.generation,
         }
@@ -75,16 +82,31 @@ impl PackedSelector {
     }
 }
 
-/// Splits both texts at their quotes, empties the parts that are the same in `template`, and fills the empty ones from
-/// it. A second call therefore restores any text.
-fn toggle_common_parts(text: &str, template: &str) -> String {
-    let pairs = text.split('"').zip(template.split('"').chain(std::iter::repeat("")));
-    let parts = pairs.map(|(own, common)| match own {
-        "" => common,
-        _ if own == common => "",
-        _ => own,
-    });
-    parts.collect::<Vec<_>>().join("\"")
+/// Splits both texts at their quotes, and replaces each run of equal parts with its length. In the result, these
+/// lengths alternate with the parts that differ, as in `3"pay"12"10.96.0.7"2`.
+fn remove_common_parts(text: &str, template: &str) -> String {
+    let (mut packed, mut run) = (String::new(), 0);
+    let mut common = template.split('"');
+    for own in text.split('"') {
+        if common.next() == Some(own) {
+            run += 1;
+        } else {
+            packed += &format!("{run}\"{own}\"");
+            run = 0;
+        }
+    }
+    packed + &run.to_string()
+}
+
+fn restore_common_parts(packed: &str, template: &str) -> String {
+    let (mut fields, mut common) = (packed.split('"'), template.split('"'));
+    let mut parts = Vec::new();
+    while let Some(run) = fields.next() {
+        parts.extend(common.by_ref().take(run.parse().unwrap_or_default()));
+        parts.extend(fields.next());
+        common.next();
+    }
+    parts.join("\"")
 }
 
 impl PackedSelectors {
@@ -108,8 +130,8 @@ impl PackedSelectors {
         let (namespace, name) = (service.namespace(), service.name());
         self.by_name[self.position((namespace, name))..]
             .iter()
-            .take_while(move |packed| packed.key().0 == namespace && packed.name.starts_with(name))
-            .filter(move |packed| packed.name.split('.').next() == Some(name))
+            .take_while(move |packed| packed.key().0 == namespace && packed.name().starts_with(name))
+            .filter(move |packed| packed.name().split('.').next() == Some(name))
             .map(|packed| packed.parsed())
     }
 
@@ -200,6 +222,27 @@ impl View {
         if let Some(packed) = self.packed_selectors.remove(id) {
             self.index_local_object(packed.parsed());
             self.objects.insert(id.clone(), Arc::clone(packed.parsed()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_the_parts_that_differ_are_kept() {
+        let template = r#"{"name":"cart","ports":[{"port":80}],"ip":"10.96.0.1"}"#;
+        let text = r#"{"name":"pay","ports":[{"port":80}],"ip":"10.96.0.7"}"#;
+        assert_eq!(remove_common_parts(text, template), r#"3"pay"7"10.96.0.7"1"#);
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_is_restored(text in "[\"1aé]{0,12}", template in "[\"1aé]{0,12}") {
+            prop_assert_eq!(restore_common_parts(&remove_common_parts(&text, &template), &template), text);
         }
     }
 }
