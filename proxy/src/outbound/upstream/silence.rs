@@ -13,7 +13,11 @@ use super::{
 
 /// An endpoint that has been silent within this time is no better than one that is silent now.
 const RECENT_SILENCE: Duration = Duration::from_secs(10);
+/// Waiting requests check for an alternative once per interval, or less often if their endpoint has several batches of
+/// them. Thousands would otherwise take the CPU that a starved server on the same machine needs.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+const RECHECK_BATCH: u32 = 100;
+const RECHECK_BATCHES_MAX: u32 = 5;
 /// A server that was only paused responds on its old connections within this time of accepting a new one.
 const RESUME_TIME: Duration = Duration::from_millis(100);
 
@@ -85,7 +89,8 @@ async fn wait_for_other_endpoint(
         if alternatives.any(endpoint, |other| is_better(other, now)) {
             return;
         }
-        tokio::time::sleep(RECHECK_INTERVAL).await;
+        let batches = endpoint.upstream.stats.load.in_flight() / RECHECK_BATCH;
+        tokio::time::sleep(RECHECK_INTERVAL * batches.clamp(1, RECHECK_BATCHES_MAX)).await;
     }
 }
 
