@@ -19,6 +19,7 @@ mod plain;
 mod pod_port;
 mod service_gate;
 mod settings;
+mod starvation;
 mod terminate;
 mod tls_files;
 mod tunnel;
@@ -150,6 +151,12 @@ pub(crate) struct InboundState {
 }
 
 impl InboundState {
+    /// Returns the adaptive concurrency limit of an application port, creating it on first use.
+    fn gate_for(&self, application: SocketAddr) -> Arc<ConcurrencyGate> {
+        let make = || Arc::new(ConcurrencyGate::new(self.tasks.clone()));
+        Arc::clone(self.gates.lock().entry(application).or_insert_with(make))
+    }
+
     /// Connects to a TCP port of the application on behalf of a client.
     async fn connect_application(
         &self,
@@ -189,11 +196,10 @@ impl InboundWorker {
     pub(crate) fn application_pool(&self, port: &ServedPort) -> Arc<ApplicationPool> {
         let (shared, address) = (&self.shared, port.application);
         let make = || {
-            let gate = Arc::clone(shared.gates.lock().entry(address).or_default());
             ApplicationPool::new(
                 port,
                 &shared.settings,
-                gate,
+                shared.gate_for(address),
                 shared.tasks.clone(),
                 shared.memory.clone(),
             )

@@ -1,25 +1,39 @@
 //! Shares an application port's [`AdmissionGate`] between the worker threads, and lets requests wait at it.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 pub(crate) use mesh::quota::gate::{CallerClass, Fallback};
 use mesh::{
     quota::gate::{Admission, AdmissionGate, GateDecision, HOLD_MAX},
     route::outcome::RequestKind,
-    runtime::clock,
+    runtime::{TaskSupervisor, clock},
     traffic::AttemptOutcome,
 };
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
+use super::starvation::StarvationMonitor;
+
 /// `inbound.streams_max` and `inbound.connections_max` bound the number of waiters.
 type Gate = AdmissionGate<oneshot::Sender<Admission>>;
+
+/// A limit counts as in force for this many seconds after it has held back a request.
+const IN_FORCE_SECONDS: u64 = 2;
 
 /// The adaptive limits of one application port.
 pub(crate) struct ConcurrencyGate {
     origin: Instant,
     /// A leaf lock.
     state: Mutex<Gate>,
+    starvation: Arc<StarvationMonitor>,
+    /// In seconds since `origin`.
+    in_force_until: AtomicU64,
 }
 
 /// Admits waiting requests while there is room.
@@ -41,16 +55,16 @@ pub(crate) enum GateEntry<'a> {
     Redirected,
 }
 
-impl Default for ConcurrencyGate {
-    fn default() -> Self {
+impl ConcurrencyGate {
+    pub(crate) fn new(tasks: TaskSupervisor) -> Self {
         Self {
             origin: clock::now(),
             state: Mutex::default(),
+            starvation: StarvationMonitor::new(tasks),
+            in_force_until: AtomicU64::new(0),
         }
     }
-}
 
-impl ConcurrencyGate {
     pub(crate) fn enter(&self, caller: CallerClass, kind: RequestKind) -> GateEntry<'_> {
         let (now, mut receiver) = (self.now(), None);
         let waiter = || {
@@ -58,12 +72,15 @@ impl ConcurrencyGate {
             receiver = Some(admitted);
             sender
         };
+        self.starvation.record_arrival(self.origin + now);
         let gate = &mut *self.state.lock();
         wake_waiters(gate, now);
-        match (
-            gate.enter(caller, kind, (waiter, oneshot::Sender::is_closed), now),
-            receiver,
-        ) {
+        let decision = gate.enter(caller, kind, (waiter, oneshot::Sender::is_closed), now);
+        if !matches!(decision, GateDecision::Admitted(_)) {
+            self.in_force_until
+                .store(now.as_secs() + IN_FORCE_SECONDS, Ordering::Relaxed);
+        }
+        match (decision, receiver) {
             (GateDecision::Admitted(admission), _) => GateEntry::Admitted(self.permit(admission)),
             (GateDecision::Queued(hold), Some(admitted)) => GateEntry::Queued(QueuedRequest {
                 gate: self,
@@ -79,6 +96,22 @@ impl ConcurrencyGate {
     /// See [`AdmissionGate::learned_capacity`].
     pub(crate) fn learned_capacity(&self) -> Option<f64> {
         self.state.lock().learned_capacity()
+    }
+
+    /// Records a request that no adaptive limit applies to.
+    pub(crate) fn pass(&self) {
+        self.starvation.record_arrival(clock::now());
+    }
+
+    /// The proxy's own pauses look like a queue in the application, and must not start a limit. One that is in force
+    /// needs every response, or the application would seem to hang.
+    fn ignores_latency(&self, now: Duration) -> bool {
+        self.starvation.is_starved(self.origin + now) && now.as_secs() >= self.in_force_until.load(Ordering::Relaxed)
+    }
+
+    /// Whether this proxy has recently been short of CPU.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.starvation.is_starved(clock::now())
     }
 
     fn now(&self) -> Duration {
@@ -154,6 +187,9 @@ impl ConcurrencyPermit<'_> {
 impl Drop for ConcurrencyPermit<'_> {
     fn drop(&mut self) {
         let now = self.gate.now();
+        if self.outcome == AttemptOutcome::Succeeded && !self.is_guest() && self.gate.ignores_latency(now) {
+            self.outcome = AttemptOutcome::Ignored;
+        }
         let gate = &mut *self.gate.state.lock();
         gate.finish(self.admission, self.outcome, now);
         wake_waiters(gate, now);
@@ -215,9 +251,49 @@ mod tests {
         permits
     }
 
+    /// Whether a limit applies when two requests arrive for each that completes.
+    async fn is_limited_with(wait: impl AsyncFn(Duration)) -> bool {
+        let gate = ConcurrencyGate::new(TaskSupervisor::default());
+        let mut permits = VecDeque::new();
+        for _ in 0..200 {
+            for _ in 0..2 {
+                match gate.enter(LOCAL, RequestKind::default()) {
+                    GateEntry::Admitted(permit) => permits.push_back(permit),
+                    _ => return true,
+                }
+            }
+            wait(Duration::from_millis(70)).await;
+            permits.pop_front().unwrap().finish(AttemptOutcome::Succeeded);
+        }
+        false
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pauses_of_the_proxy_are_no_overload() {
+        // Timers fire on time during a sleep, and late after an advance.
+        assert!(is_limited_with(tokio::time::sleep).await);
+        assert!(!is_limited_with(tokio::time::advance).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limit_stays_in_force_while_the_proxy_is_starved() {
+        let gate = ConcurrencyGate::new(TaskSupervisor::default());
+        let mut permits = overload(&gate).await;
+        for _ in 0..50 {
+            while let GateEntry::Admitted(permit) = gate.enter(LOCAL, RequestKind::default()) {
+                permits.push_back(permit);
+                assert!(permits.len() < 200, "the limit was lifted");
+            }
+            tokio::time::advance(Duration::from_millis(70)).await;
+            assert!(gate.is_starved());
+            let done = permits.drain(..permits.len().min(3));
+            done.for_each(|permit| permit.finish(AttemptOutcome::Succeeded));
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn excess_is_returned_only_to_clients_with_an_alternative() {
-        let gate = ConcurrencyGate::default();
+        let gate = ConcurrencyGate::new(TaskSupervisor::default());
         let mut permits = overload(&gate).await;
         assert!(matches!(gate.enter(REMOTE, RequestKind::default()), GateEntry::Shed));
         assert!(queue(&gate, LOCAL).wait().await.is_none());
@@ -229,7 +305,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn local_clients_go_first_and_abandoned_requests_take_no_slot() {
-        let gate = ConcurrencyGate::default();
+        let gate = ConcurrencyGate::new(TaskSupervisor::default());
         let mut permits = overload(&gate).await;
         let mut remote = Box::pin(queue(&gate, last_resort(REMOTE)).wait());
         let abandoned = queue(&gate, last_resort(LOCAL));
@@ -248,7 +324,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_request_is_admitted_when_the_others_never_complete() {
-        let gate = ConcurrencyGate::default();
+        let gate = ConcurrencyGate::new(TaskSupervisor::default());
         let _permits = overload(&gate).await;
         assert!(queue(&gate, last_resort(LOCAL)).wait().await.is_some());
     }

@@ -91,10 +91,21 @@ async fn wait_in_queue<'a>(
     body: &mut impl ReadBody,
     respond: &mut impl ResponseWriter,
 ) -> Result<ConcurrencyPermit<'a>, DeliveryError> {
+    let slot = unless_disconnected(queued.wait(), body, respond).await?;
+    slot.ok_or(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded))
+}
+
+/// Ends a wait when the client disconnects.
+async fn unless_disconnected<T>(
+    wait: impl Future<Output = T>,
+    body: &mut impl ReadBody,
+    respond: &mut impl ResponseWriter,
+) -> Result<T, DeliveryError> {
     tokio::select! {
-        slot = queued.wait() => slot.ok_or(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded)),
+        biased; // The application gets no request whose client has left.
         () = poll_fn(|cx| body.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
         () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
+        result = wait => Ok(result),
     }
 }
 
@@ -251,6 +262,9 @@ impl InboundHandler {
         let shared = &self.local.shared;
         let is_declared = shared.capacity.is_declared() || rank.is_some_and(|rank| rank.concurrency_limit().is_some());
         let applies = shared.settings.adaptive_concurrency && !is_declared && call.upgrade.is_none();
+        if !applies {
+            self.application.gate.pass();
+        }
         applies.then(|| self.application.gate.enter(caller, call.kind()))
     }
 
@@ -262,11 +276,10 @@ impl InboundHandler {
         respond: &mut impl ResponseWriter,
     ) -> Result<CapacityPermit<'_>, DeliveryError> {
         let client = self.origin.client_name();
-        tokio::select! {
-            permit = self.local.shared.capacity.acquire(rank, &client) => permit.map_err(DeliveryError::Overloaded),
-            () = poll_fn(|cx| body.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
-            () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
-        }
+        let permit = self.local.shared.capacity.acquire(rank, &client);
+        unless_disconnected(permit, body, respond)
+            .await?
+            .map_err(DeliveryError::Overloaded)
     }
 
     /// Strips proxy-only headers from a response, applies provider edits and counts it.

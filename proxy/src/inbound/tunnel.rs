@@ -1,7 +1,7 @@
 //! Serves an admitted connection to a TCP port: authorizes it, connects to the application, tells the client the result
 //! and relays. The application sees no connection before the client is authenticated and authorized.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use futures_util::future::BoxFuture;
 use mesh::{
@@ -85,7 +85,7 @@ pub(super) async fn serve_tunnel(
 ) -> Result<(), InboundConnectionError> {
     let (settings, TunnelRequest { caller, origin, .. }) = (&shared.settings, request);
     let is_limited = request.fallback.is_some() && settings.adaptive_concurrency && !shared.capacity.is_declared();
-    let gate = is_limited.then(|| Arc::clone(shared.gates.lock().entry(origin.to).or_default()));
+    let gate = is_limited.then(|| shared.gate_for(origin.to));
     let called = request.service.filter(|_| is_called_by_name(shared, &stream));
     let is_blocked = || called.is_some_and(|service| shared.service_gate.is_blocked(service));
     let connected = connect_application(shared, request, gate.as_deref(), is_blocked).await;

@@ -6,7 +6,7 @@ use futures_util::TryFutureExt;
 use http::{Method, StatusCode};
 use mesh::{model::Protocol, rules::access::JwtClaims};
 
-use super::{Delivery, InboundHandler, mark_if_resent};
+use super::{Delivery, InboundHandler, mark_if_resent, unless_disconnected};
 use crate::{
     http::{
         body::{BodyError, BodyTransfer, EmptyBody, ReadBody, ResponseWriter},
@@ -53,7 +53,12 @@ impl InboundHandler {
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         let can_repeat = body.is_end_stream() && call.head.method.is_idempotent() && !delivery.is_retry;
-        let pooled = self.application.take_idle(!can_repeat);
+        let pooled = if self.application.prefers_reuse() {
+            let idle = self.application.wait_for_idle(!can_repeat);
+            Box::pin(unless_disconnected(idle, &mut body, respond)).await?
+        } else {
+            self.application.take_idle(!can_repeat)
+        };
         let mut was_pooled = pooled.is_some();
         let mut connection = match pooled {
             Some(connection) => connection,
@@ -90,6 +95,7 @@ impl InboundHandler {
             }
             mark_if_resent(respond, &mut head);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
+            self.application.record_keep_alive(keep_alive);
             let head = self.finalize_response(call, delivery, head);
             exchange::start_response(respond, &body, head, response_body.is_end_stream())
                 .map_err(DeliveryError::from_unsent_response)?;
