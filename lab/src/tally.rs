@@ -83,6 +83,12 @@ impl RequestRecorder {
         figures
     }
 
+    /// Whether all requests scheduled before `until` have started. A generator that is short of CPU falls behind.
+    #[must_use]
+    pub fn has_started_all(&self, until: Instant) -> bool {
+        self.samples.lock().last().is_some_and(|sample| sample.due >= until)
+    }
+
     /// Returns statistics for all requests scheduled before `until`.
     pub fn total(&self, until: Instant) -> LoadStats {
         self.window(self.begun, until)
@@ -219,6 +225,16 @@ mod tests {
 
     fn build_served_outcome(region: &str) -> DemoRequestOutcome {
         DemoRequestOutcome::Served(region.into())
+    }
+
+    #[test]
+    fn window_is_incomplete_until_a_later_request_starts() {
+        let (tally, begun) = record_samples(&[]);
+        for sent in [0, 50, 100] {
+            assert!(!tally.has_started_all(begun + MS * 100), "before {sent}");
+            tally.record_start(begun + MS * sent);
+        }
+        assert!(tally.has_started_all(begun + MS * 100));
     }
 
     #[test]

@@ -38,11 +38,11 @@ pub(crate) async fn run(args: &DemoLoadArgs, stop: Shutdown) -> CliResult {
     let steps = args.duration.as_millis() / STEP.as_millis();
     let mut tick = tokio::time::interval(STEP);
     // A request counts toward the reporting interval in which it was scheduled. An interval is printed once all its
-    // requests have ended or timed out.
+    // requests have started, however late, and have ended or timed out.
     for step in 0..u32::try_from(steps).unwrap_or(u32::MAX) {
         let until = begun + STEP * (step + 1);
         let has_pending = || tally.window(until - STEP, until).waiting > 0;
-        while clock::now() < until || (has_pending() && clock::now() < until + REQUEST_TIMEOUT) {
+        while !tally.has_started_all(until) || (has_pending() && clock::now() < until + REQUEST_TIMEOUT) {
             if stop.run_until_triggered(tick.tick()).await.is_none() {
                 return Ok(());
             }
