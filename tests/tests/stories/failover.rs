@@ -53,10 +53,12 @@ async fn calls_move_to_the_peer_and_back_without_a_failure() {
             .start_workload(TestSidecarSpec::http_server("pay-2"))
             .await,
     ];
-    let _there = world
-        .east_region()
-        .start_workload(TestSidecarSpec::http_server("pay-1"))
-        .await;
+    // Two, because a request that was in flight on a dying application is not sent to a region's last replica.
+    let east = world.east_region();
+    let _there = [
+        east.start_workload(TestSidecarSpec::http_server("pay-1")).await,
+        east.start_workload(TestSidecarSpec::http_server("pay-2")).await,
+    ];
     world
         .east_region()
         .connect_admin()
@@ -67,10 +69,10 @@ async fn calls_move_to_the_peer_and_back_without_a_failure() {
         .west_region()
         .start_client_sidecar(TestSidecarSpec::new("web"))
         .await;
-    eventually("both regions are known", async || {
-        web.call_service("pay.shop.svc.east.region.isthmus").await.map(drop)
-    })
-    .await;
+    for replica in ["east-pay-1", "east-pay-2"] {
+        web.wait_until_served_by("pay.shop.svc.east.region.isthmus", replica, |name| name == replica)
+            .await;
+    }
 
     let (names, failed) = call_during_event(&web, 200, here[0].kill()).await;
     assert!(failed.is_empty(), "one of two workloads died: {failed:?}");
@@ -80,7 +82,7 @@ async fn calls_move_to_the_peer_and_back_without_a_failure() {
 
     let (names, failed) = call_during_event(&web, 200, here[1].kill()).await;
     assert!(failed.is_empty(), "all workloads of the region died: {failed:?}");
-    assert_eq!(names.last().unwrap(), "east-pay-1");
+    assert!(names.last().unwrap().starts_with("east-"), "{names:?}");
 
     let (_, failed) = call_during_event(&web, 200, here[0].start()).await;
     assert!(failed.is_empty(), "a workload came back: {failed:?}");
