@@ -83,6 +83,12 @@ impl BodyError {
         }
     }
 
+    /// Whether the peer reset the TCP connection, as its kernel does when a socket is closed with unread data.
+    pub(crate) fn is_connection_reset(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        matches!(self, Self::Io(error) if matches!(error.kind(), ConnectionReset | BrokenPipe))
+    }
+
     /// Whether an HTTP/2 peer closed the connection over something that it was sent.
     pub(crate) fn is_connection_rejected(&self) -> bool {
         matches!(self, Self::Http2(error) if error.is_go_away() && error.is_remote() && is_protocol_violation(error))

@@ -87,6 +87,12 @@ impl InboundHandler {
                     (connection, was_pooled, respond.summary.is_resent) = (fresh, false, true);
                     continue;
                 }
+                // An exiting process can close its connections before its listener. The kernel then accepts the new
+                // connection, and resets it unread. The request has not run twice, so its client may still retry it.
+                Err(ExchangeError::Upstream(error)) if error.is_connection_reset() => {
+                    respond.summary.is_resent = false;
+                    return Err(DeliveryError::NoResponse(error));
+                }
                 result => result?,
             };
             if head.status.is_informational() {

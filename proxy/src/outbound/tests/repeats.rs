@@ -101,6 +101,35 @@ async fn request_that_crashes_its_handler_is_not_repeated_by_both_proxies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn request_is_retried_if_its_application_closes_connections_before_the_listener() {
+    let mut world = ProxyTestMesh::new();
+    let exiting = world.start_custom_application(|mut stream, arrivals| async move {
+        let mut request = [0; 4096];
+        while let Ok(length @ 1..) = stream.peek(&mut request).await {
+            let is_exit = request.starts_with(b"GET /exit");
+            let arrival = is_exit.then(|| arrivals.fetch_add(1, Ordering::Relaxed));
+            // As in the accept queue of a listener that closes, the unread request causes a reset.
+            if arrival == Some(1) {
+                return;
+            }
+            stream.read_exact(&mut request[..length]).await.unwrap();
+            if arrival == Some(0) {
+                return;
+            }
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        }
+    });
+    let exiting = exiting.await;
+    world.start_workload("ep-1", "pay.shop", "eu", exiting.clone());
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    // This leaves an idle connection to the application.
+    assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 204);
+    assert_eq!(send_test_get(client.address(), "pay.shop", "/exit").await.status, 204);
+    assert_eq!(exiting.requests.load(Ordering::Relaxed), 3);
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn retry_is_told_what_is_left_of_the_clients_deadline() {
     let mut world = ProxyTestMesh::new();
     let application = world.start_custom_application(|mut stream, requests| async move {
