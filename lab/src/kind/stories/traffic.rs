@@ -84,12 +84,10 @@ pub(super) fn require_mutual_tls(story: &StoryRun<'_>) -> CliResult {
     story.verdict(
         plain.requests() > 0 && plain.failed() == plain.requests() && by_address.is_clean() && report.is_clean(),
         &format!(
-            "mutual TLS is required: {} of {} requests without it refused, {} of {} to the addresses of pods; \
-             pay is updated: {report}",
+            "mutual TLS is required: {} of {} requests without it refused; a sidecar calls the addresses of pods: \
+             {by_address}; pay is updated: {report}",
             plain.failed(),
             plain.requests(),
-            by_address.failed(),
-            by_address.requests(),
         ),
     );
     Ok(())
