@@ -4,7 +4,6 @@
 mod protocols;
 
 use std::{
-    future::poll_fn,
     pin::pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -26,7 +25,7 @@ use super::{
     capacity::{CapacityPermit, OverloadError},
     client_cert::forward_client_cert,
     concurrency::{CallerClass, ConcurrencyPermit, Fallback, GateEntry, QueuedRequest},
-    delivery_error::DeliveryError,
+    delivery_error::{DeliveryError, unless_disconnected},
     fault,
     validate::validate_request,
 };
@@ -93,20 +92,6 @@ async fn wait_in_queue<'a>(
 ) -> Result<ConcurrencyPermit<'a>, DeliveryError> {
     let slot = unless_disconnected(queued.wait(), body, respond).await?;
     slot.ok_or(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded))
-}
-
-/// Ends a wait when the client disconnects.
-async fn unless_disconnected<T>(
-    wait: impl Future<Output = T>,
-    body: &mut impl ReadBody,
-    respond: &mut impl ResponseWriter,
-) -> Result<T, DeliveryError> {
-    tokio::select! {
-        biased; // The application gets no request whose client has left.
-        () = poll_fn(|cx| body.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
-        () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
-        result = wait => Ok(result),
-    }
 }
 
 impl InboundHandler {

@@ -1,13 +1,13 @@
 //! Why an inbound request got no response from the application, and the local reply for each reason.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, future::poll_fn};
 
 use http::StatusCode;
 use mesh::{net::dial::DialError, traffic::Reason};
 
 use super::{access::DenialResponse, capacity::OverloadError};
 use crate::http::{
-    body::{BodyError, TransferError},
+    body::{BodyError, ReadBody, ResponseWriter, TransferError},
     exchange::ExchangeError,
     http2::Http2SendError,
 };
@@ -87,6 +87,20 @@ impl DeliveryError {
             }
             Self::Refused(_) | Self::Injected(_) | Self::ResponseTruncated | Self::ClientDisconnected => return None,
         })
+    }
+}
+
+/// Ends a wait when the client disconnects.
+pub(super) async fn unless_disconnected<T>(
+    wait: impl Future<Output = T>,
+    body: &mut impl ReadBody,
+    respond: &mut impl ResponseWriter,
+) -> Result<T, DeliveryError> {
+    tokio::select! {
+        biased; // The application gets no request whose client has left.
+        () = poll_fn(|cx| body.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
+        () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(DeliveryError::ClientDisconnected),
+        result = wait => Ok(result),
     }
 }
 

@@ -4,7 +4,6 @@
 //! load balancers, and a drill's guards do not see them.
 
 use std::{
-    future::poll_fn,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,7 +14,7 @@ use std::{
 use http::{StatusCode, response};
 use mesh::{health::SingleActiveEvidence, model::ServiceName, runtime::clock, subscribe::ViewReader};
 
-use super::delivery_error::DeliveryError;
+use super::delivery_error::{DeliveryError, unless_disconnected};
 use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
@@ -84,11 +83,7 @@ impl FaultInjector {
         let fault = self.draw(service);
         if !fault.delay.is_zero() {
             respond.summary.mark_injected_delay();
-            tokio::select! {
-                () = tokio::time::sleep(fault.delay) => {}
-                () = poll_fn(|cx| body.poll_disconnected(cx)) => return Err(DeliveryError::ClientDisconnected),
-                () = poll_fn(|cx| respond.poll_disconnected(cx)) => return Err(DeliveryError::ClientDisconnected),
-            }
+            unless_disconnected(tokio::time::sleep(fault.delay), body, respond).await?;
         }
         let Some(status) = fault.error else { return Ok(()) };
         respond.summary.mark_injected_error();

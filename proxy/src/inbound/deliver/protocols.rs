@@ -6,7 +6,7 @@ use futures_util::TryFutureExt;
 use http::{Method, StatusCode};
 use mesh::{model::Protocol, rules::access::JwtClaims};
 
-use super::{Delivery, InboundHandler, mark_if_resent, unless_disconnected};
+use super::{Delivery, InboundHandler, mark_if_resent};
 use crate::{
     http::{
         body::{BodyError, BodyTransfer, EmptyBody, ReadBody, ResponseWriter},
@@ -16,7 +16,7 @@ use crate::{
         http1,
         relay::end_relay,
     },
-    inbound::delivery_error::DeliveryError,
+    inbound::delivery_error::{DeliveryError, unless_disconnected},
     telemetry::ObservedResponder,
 };
 
