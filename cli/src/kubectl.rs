@@ -3,7 +3,9 @@
 //! persist on this machine.
 
 use std::{
-    fs,
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::PermissionsExt,
     process::{Output, Stdio},
     time::Duration,
 };
@@ -94,7 +96,7 @@ impl KubectlTunnel {
 
 impl TokenLogin {
     pub(crate) async fn obtain(trust: &RegionTrust, token: &str, address: String) -> CliResult<Self> {
-        let credentials = tempfile::tempdir()?;
+        let credentials = create_credentials_directory()?;
         let token_file = credentials.path().join("token");
         fs::write(&token_file, token)?;
         let mut pod = trust.pod_join_config().or_fail()?;
@@ -135,6 +137,12 @@ impl TokenLogin {
             ..global.clone()
         }
     }
+}
+
+/// Only its owner may enter it: with the token in it, any other user of this machine could administer the region.
+fn create_credentials_directory() -> io::Result<TempDir> {
+    let private = Permissions::from_mode(0o700);
+    tempfile::Builder::new().permissions(private).tempdir()
 }
 
 pub(crate) async fn list_ready_registry_pods(context: &str) -> CliResult<Vec<String>> {
@@ -298,6 +306,12 @@ fn parse_forwarded_address(line: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_users_cannot_read_the_temporary_credentials() {
+        let directory = create_credentials_directory().unwrap();
+        assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o077, 0);
+    }
 
     #[test]
     fn forwarded_address_is_parsed_from_kubectl_output() {
