@@ -3,8 +3,9 @@
 //! persist on this machine.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, Permissions},
-    io,
+    io::{self, IsTerminal, stderr, stdin},
     os::unix::fs::PermissionsExt,
     process::{Output, Stdio},
     time::Duration,
@@ -24,6 +25,7 @@ use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
+    sync::Mutex,
     time::timeout,
 };
 
@@ -37,7 +39,7 @@ use crate::{
 const SERVICE: &str = "service/isthmus-registry";
 pub(crate) const REGISTRY_PODS: &str = "--selector=app.kubernetes.io/name=isthmus-registry";
 const PORT: u16 = 15012;
-/// Timeout for each `kubectl` call, long enough for it to log in first.
+/// Timeout for each `kubectl` call, long enough for it to renew its token first.
 const KUBECTL_TIMEOUT: Duration = Duration::from_secs(30);
 const CANNOT_SPAWN: &str = "cannot run kubectl, which --context needs";
 
@@ -71,6 +73,7 @@ pub(crate) struct PortForward {
 impl KubectlTunnel {
     /// Opens a tunnel to the cluster of a kubeconfig context.
     pub(crate) async fn open(context: &str) -> CliResult<Self> {
+        log_in_on_terminal(context).await?;
         let trust = ["get", "configmap", TRUST, "--output=json"];
         let (trust, token, forward) = tokio::join!(
             run_kubectl(context, &trust),
@@ -160,8 +163,40 @@ pub(crate) fn build_kubectl_command(context: &str) -> Command {
     let mut command = Command::new("kubectl");
     command.args(["--context", context, "--namespace", NAMESPACE]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.stdin(Stdio::null()).kill_on_drop(true);
+    // Some credential plugins need a terminal even for a cached token. Piped input is this command's own.
+    if !stdin().is_terminal() {
+        command.stdin(Stdio::null());
+    }
+    command.kill_on_drop(true);
     command
+}
+
+/// Lets a context's credential plugin prompt on the terminal, once. The other calls of kubectl hide its prompts, run
+/// concurrently and time out, so they need the token that the plugin has then cached.
+async fn log_in_on_terminal(context: &str) -> CliResult {
+    static LOGGED_IN: Mutex<BTreeSet<String>> = Mutex::const_new(BTreeSet::new());
+    let mut logged_in = LOGGED_IN.lock().await;
+    if !stderr().is_terminal() || logged_in.contains(context) {
+        return Ok(());
+    }
+    let view = [
+        "config",
+        "view",
+        "--minify",
+        "--output=jsonpath={.users[*].user.exec.command}",
+    ];
+    let plugin = build_kubectl_command(context).args(view).output().await;
+    if !plugin.or_fail_with(CANNOT_SPAWN)?.stdout.is_empty() {
+        let mut request = build_kubectl_command(context);
+        request.args(["get", "--raw=/version"]);
+        request.stdout(Stdio::null()).stderr(Stdio::inherit());
+        if !request.status().await?.success() {
+            let text = format!("kubectl --context {context} cannot log in, or cannot reach the API server");
+            return Err(CliError::failed(text).with_hint(format!("kubectl --context {context} auth whoami")));
+        }
+    }
+    logged_in.insert(context.to_owned());
+    Ok(())
 }
 
 fn kubectl_timeout_error(context: &str) -> CliError {
@@ -247,6 +282,7 @@ async fn create_token(context: &str) -> CliResult<String> {
 
 /// Runs `kubectl` and returns its standard output.
 pub(crate) async fn run_kubectl(context: &str, arguments: &[&str]) -> CliResult<String> {
+    log_in_on_terminal(context).await?;
     take_stdout(context, arguments, &wait_for_kubectl(context, arguments).await?)
 }
 
