@@ -3,35 +3,70 @@
 //! The proxy features of `kube` stay off: they match `NO_PROXY` against the proxy instead of the server, and reject a
 //! list with an empty entry.
 
+mod kubectl_proxy;
+
 use std::{sync::Arc, time::Duration};
 
 use http::header;
 use kube::{
     Client, Config,
-    client::{Body, ClientBuilder, ConfigExt},
-    config::{KubeConfigOptions, Kubeconfig},
+    client::{AuthError, Body, ClientBuilder, ConfigExt},
+    config::{ExecConfig, KubeConfigOptions, Kubeconfig, KubeconfigError},
 };
 use mesh::net::{forward_proxy::ForwardProxy, http_client::USER_AGENT};
+use tokio::time::timeout;
 
+use self::kubectl_proxy::connect_through_kubectl;
 use crate::watch::WATCH_SECONDS;
 
 /// By default, `kube` waits forever for a response, so one lost list would freeze its watch.
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 10);
+pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a daemon's client. Without a kubeconfig it is in a pod, and reaches its own API server directly.
 #[doc(hidden)]
 pub async fn connect_api_server() -> kube::Result<Client> {
-    match Box::pin(connect_context(None)).await {
-        Err(kube::Error::InferKubeconfig(_)) => {}
+    let unusable = match Box::pin(load_context(None)).await {
+        Err(kube::Error::InferKubeconfig(error)) => error,
         result => return result,
+    };
+    match Config::infer().await {
+        Ok(config) => build_client(config, None),
+        // This error would quote the file again.
+        Err(_) if matches!(unusable, KubeconfigError::Parse(_)) => Err(unusable.into()),
+        Err(error) => Err(kube::Error::InferConfig(error)),
     }
-    build_client(Config::infer().await.map_err(kube::Error::InferConfig)?, None)
 }
 
-/// Creates a client for a kubeconfig context, by default the current one.
+/// Connects a command to a kubeconfig context, by default the current one.
+///
+/// kubectl accepts more kubeconfigs and certificates than `kube` does, such as the X.509 v1 certificates of MicroK8s. So
+/// if only kubectl reaches the server, it carries the requests.
 #[doc(hidden)]
 pub async fn connect_context(context: Option<&str>) -> kube::Result<Client> {
-    let mut kubeconfig = Kubeconfig::read()?;
+    let error = match Box::pin(load_context(context)).await {
+        Ok(client) => match timeout(API_TIMEOUT, client.apiserver_version()).await {
+            Ok(Ok(_) | Err(kube::Error::Api(_))) => return Ok(client),
+            Ok(Err(error)) => error,
+            Err(_) => {
+                return Err(kube::Error::Service(
+                    format!("no response within {API_TIMEOUT:?}").into(),
+                ));
+            }
+        },
+        // kubectl would run the same plugin, and hide its prompt.
+        Err(error @ kube::Error::Auth(AuthError::AuthExec(_))) => return Err(error),
+        Err(error) => error,
+    };
+    let through_kubectl = async {
+        let client = connect_through_kubectl(context).await?;
+        client.apiserver_version().await.ok().map(|_| client)
+    };
+    timeout(API_TIMEOUT, through_kubectl).await.ok().flatten().ok_or(error)
+}
+
+async fn load_context(context: Option<&str>) -> kube::Result<Client> {
+    let mut kubeconfig = Kubeconfig::read().map_err(remove_snippet)?;
     let proxy_url = find_proxy_url(&kubeconfig, context);
     let options = KubeConfigOptions {
         context: context.map(str::to_owned),
@@ -43,6 +78,10 @@ pub async fn connect_context(context: Option<&str>) -> kube::Result<Client> {
         cluster.proxy_url = Some("http://unused.invalid".to_owned());
     }
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &options).await?;
+    if config.cluster_url.scheme().is_none() {
+        let text = format!("its server {} must begin with https://", config.cluster_url);
+        return Err(KubeconfigError::LoadClusterOfContext(text).into());
+    }
     // A credential plugin can ask for the cluster's settings.
     if let Some(cluster) = config.auth_info.exec.as_mut().and_then(|it| it.cluster.as_mut()) {
         cluster.proxy_url.clone_from(&proxy_url);
@@ -52,7 +91,40 @@ pub async fn connect_context(context: Option<&str>) -> kube::Result<Client> {
         Some(url) => ForwardProxy::parse("proxy-url", &url).map(Some),
         None => ForwardProxy::from_environment(&config.cluster_url),
     };
-    build_client(config, proxy.map_err(|error| kube::Error::Service(error.into()))?)
+    let plugin = config.auth_info.exec.clone();
+    let client = build_client(config, proxy.map_err(|error| kube::Error::Service(error.into()))?);
+    client.map_err(|error| match (error, plugin) {
+        (kube::Error::Auth(error), Some(plugin)) => kube::Error::Auth(describe_plugin_error(error, &plugin)),
+        (error, _) => error,
+    })
+}
+
+/// A parse error quotes the lines around it, which may hold a token or a key.
+fn remove_snippet(error: KubeconfigError) -> KubeconfigError {
+    match error {
+        KubeconfigError::Parse(error) => KubeconfigError::Parse(match *error {
+            serde_saphyr::Error::WithSnippet { error, .. } => error,
+            error => Box::new(error),
+        }),
+        error => error,
+    }
+}
+
+/// Names the credential plugin, and leaves out its environment and its output, which may be secret.
+fn describe_plugin_error(error: AuthError, plugin: &ExecConfig) -> AuthError {
+    let problem = match error {
+        AuthError::AuthExecStart(error) => {
+            let hint = plugin.install_hint.as_deref().unwrap_or("install it");
+            format!("cannot be run: {error}; {hint}")
+        }
+        AuthError::AuthExecRun { out, .. } => {
+            format!("failed with {}. {}", out.status, String::from_utf8_lossy(&out.stderr))
+        }
+        AuthError::AuthExecParse(_) => "printed no ExecCredential".to_owned(),
+        error => return error,
+    };
+    let command = plugin.command.as_deref().unwrap_or_default();
+    AuthError::AuthExec(format!("plugin {command} {}", problem.trim_end()))
 }
 
 fn find_proxy_url(kubeconfig: &Kubeconfig, context: Option<&str>) -> Option<String> {

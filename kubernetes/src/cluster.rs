@@ -33,7 +33,7 @@ use tracing::warn;
 
 pub use self::cert_manager::CertificateRequestOutcome;
 use self::keys::TokenSigningKeys;
-use crate::{discovery::ClusterDiscovery, pod::has_sidecar};
+use crate::{client::API_TIMEOUT, discovery::ClusterDiscovery, pod::has_sidecar};
 
 #[doc(hidden)]
 pub use crate::compat::cluster::*;
@@ -55,7 +55,6 @@ pub(crate) const ADVERTISE: &str = "isthmus.dev/advertise";
 const POD_NAME_KEY: &str = "authentication.kubernetes.io/pod-name";
 /// Maximum concurrent TokenReviews, so forged tokens cannot overload the API server.
 const REVIEWS_MAX: usize = 16;
-const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a TokenReview before verifying with the cached signing keys. A pod waits only 5 s for its
 /// certificate.
 const REVIEW_FALLBACK_DELAY: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-"""Tests the chart and the mesh against the zones, load balancers and admission rules of cloud providers."""
+"""Tests Isthmus against the zones, load balancers, kubeconfigs and admission rules of cloud providers."""
 
 import argparse
 from functools import partial
@@ -6,12 +6,15 @@ from pathlib import Path
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.mesh import Mesh
-from differential.platforms import aks, load_balancer, zones
+from differential.platforms import aks, kubeconfigs, load_balancer, zones
 
 
 def list_groups(previous: Path | None) -> Groups[Mesh]:
     return {
-        "default": {"zones": partial(zones.check_zones, previous=previous)},
+        "default": {
+            "zones": partial(zones.check_zones, previous=previous),
+            "kubeconfigs": kubeconfigs.check_kubeconfigs,
+        },
         "more": {"aks": aks.check_upgrade, "idle-load-balancer": load_balancer.check_idle_connections},
     }
 

@@ -63,6 +63,9 @@ fn map_connection_error(context: &CommandContext, error: CheckError) -> CliError
             format!("the cluster's API server rejects your credentials: {}", status.message),
         )
         .with_hint("log in to the cluster; `kubectl auth whoami` tests it"),
+        CheckError::Away(kube::Error::Auth(error)) => CliError::new(CliExitCode::Unreachable, error)
+            .context("cannot get credentials for the cluster")
+            .with_hint("log in to the cluster; `kubectl auth whoami` tests it"),
         CheckError::Away(_) => CliError::new(CliExitCode::Unreachable, error)
             .with_hint(advise_on_unreachable_api_server(context.global.context.as_deref())),
     }
