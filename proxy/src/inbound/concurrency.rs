@@ -1,12 +1,6 @@
 //! Shares an application port's [`AdmissionGate`] between the worker threads, and lets requests wait at it.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 pub(crate) use mesh::quota::gate::{CallerClass, Fallback};
 use mesh::{
@@ -23,17 +17,12 @@ use super::starvation::StarvationMonitor;
 /// `inbound.streams_max` and `inbound.connections_max` bound the number of waiters.
 type Gate = AdmissionGate<oneshot::Sender<Admission>>;
 
-/// A limit counts as in force for this many seconds after it has held back a request.
-const IN_FORCE_SECONDS: u64 = 2;
-
 /// The adaptive limits of one application port.
 pub(crate) struct ConcurrencyGate {
     origin: Instant,
     /// A leaf lock.
     state: Mutex<Gate>,
     starvation: Arc<StarvationMonitor>,
-    /// In seconds since `origin`.
-    in_force_until: AtomicU64,
 }
 
 /// Admits waiting requests while there is room.
@@ -61,7 +50,6 @@ impl ConcurrencyGate {
             origin: clock::now(),
             state: Mutex::default(),
             starvation: StarvationMonitor::new(tasks),
-            in_force_until: AtomicU64::new(0),
         }
     }
 
@@ -76,10 +64,6 @@ impl ConcurrencyGate {
         let gate = &mut *self.state.lock();
         wake_waiters(gate, now);
         let decision = gate.enter(caller, kind, (waiter, oneshot::Sender::is_closed), now);
-        if !matches!(decision, GateDecision::Admitted(_)) {
-            self.in_force_until
-                .store(now.as_secs() + IN_FORCE_SECONDS, Ordering::Relaxed);
-        }
         match (decision, receiver) {
             (GateDecision::Admitted(admission), _) => GateEntry::Admitted(self.permit(admission)),
             (GateDecision::Queued(hold), Some(admitted)) => GateEntry::Queued(QueuedRequest {
@@ -101,12 +85,6 @@ impl ConcurrencyGate {
     /// Records a request that no adaptive limit applies to.
     pub(crate) fn pass(&self) {
         self.starvation.record_arrival(clock::now());
-    }
-
-    /// The proxy's own pauses look like a queue in the application, and must not start a limit. One that is in force
-    /// needs every response, or the application would seem to hang.
-    fn ignores_latency(&self, now: Duration) -> bool {
-        self.starvation.is_starved(self.origin + now) && now.as_secs() >= self.in_force_until.load(Ordering::Relaxed)
     }
 
     /// Whether this proxy has recently been short of CPU.
@@ -187,11 +165,13 @@ impl ConcurrencyPermit<'_> {
 impl Drop for ConcurrencyPermit<'_> {
     fn drop(&mut self) {
         let now = self.gate.now();
-        if self.outcome == AttemptOutcome::Succeeded && !self.is_guest() && self.gate.ignores_latency(now) {
-            self.outcome = AttemptOutcome::Ignored;
-        }
+        let is_starved = self.gate.starvation.is_starved(self.gate.origin + now);
         let gate = &mut *self.gate.state.lock();
-        gate.finish(self.admission, self.outcome, now);
+        if is_starved {
+            gate.finish_starved(self.admission, self.outcome, now);
+        } else {
+            gate.finish(self.admission, self.outcome, now);
+        }
         wake_waiters(gate, now);
     }
 }
@@ -201,6 +181,7 @@ mod tests {
     use std::collections::VecDeque;
 
     use futures_util::FutureExt;
+    use tokio::time::{advance, sleep};
 
     use super::*;
 
@@ -236,7 +217,7 @@ mod tests {
                 break;
             };
             permits.push_back(permit);
-            tokio::time::advance(Duration::from_millis(10)).await;
+            advance(Duration::from_millis(10)).await;
             if step % 2 == 1 {
                 permits.pop_front().unwrap().finish(AttemptOutcome::Succeeded);
             }
@@ -252,7 +233,7 @@ mod tests {
     }
 
     /// Whether a limit applies when two requests arrive for each that completes.
-    async fn is_limited_with(wait: impl AsyncFn(Duration)) -> bool {
+    async fn is_limited_with(wait: impl AsyncFn(Duration), outcome: AttemptOutcome) -> bool {
         let gate = ConcurrencyGate::new(TaskSupervisor::default());
         let mut permits = VecDeque::new();
         for _ in 0..200 {
@@ -263,16 +244,68 @@ mod tests {
                 }
             }
             wait(Duration::from_millis(70)).await;
-            permits.pop_front().unwrap().finish(AttemptOutcome::Succeeded);
+            permits.pop_front().unwrap().finish(outcome);
         }
         false
     }
 
     #[tokio::test(start_paused = true)]
     async fn pauses_of_the_proxy_are_no_overload() {
-        // Timers fire on time during a sleep, and late after an advance.
-        assert!(is_limited_with(tokio::time::sleep).await);
-        assert!(!is_limited_with(tokio::time::advance).await);
+        use AttemptOutcome::{Failed, Rejected, Succeeded};
+        for outcome in [Succeeded, Failed, Rejected] {
+            // Timers fire on time during a sleep, and late after an advance.
+            assert!(is_limited_with(sleep, outcome).await, "{outcome:?}");
+            assert!(!is_limited_with(advance, outcome).await, "{outcome:?}");
+        }
+    }
+
+    fn admit(gate: &ConcurrencyGate) -> ConcurrencyPermit<'_> {
+        match gate.enter(LOCAL, RequestKind::default()) {
+            GateEntry::Admitted(permit) => permit,
+            _ => panic!("a local request was held back"),
+        }
+    }
+
+    /// Returns a gate that has served some requests, and has had enough CPU so far.
+    async fn build_warm_gate() -> ConcurrencyGate {
+        let gate = ConcurrencyGate::new(TaskSupervisor::default());
+        for _ in 0..20 {
+            let permit = admit(&gate);
+            sleep(Duration::from_millis(70)).await;
+            permit.finish(AttemptOutcome::Succeeded);
+        }
+        gate
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn returned_guests_do_not_make_pauses_an_overload() {
+        let gate = build_warm_gate().await;
+        let (mut permits, mut returned) = (VecDeque::new(), 0);
+        for _ in 0..200 {
+            permits.extend([admit(&gate), admit(&gate)]);
+            match gate.enter(REMOTE, RequestKind::default()) {
+                GateEntry::Admitted(guest) => guest.finish(AttemptOutcome::Ignored),
+                _ => returned += 1,
+            }
+            advance(Duration::from_millis(70)).await;
+            permits.pop_front().unwrap().finish(AttemptOutcome::Succeeded);
+        }
+        assert!(returned > 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn starved_proxy_learns_a_limit_from_rejections() {
+        let gate = build_warm_gate().await;
+        for _ in 0..50 {
+            let permits = [admit(&gate), admit(&gate)];
+            advance(Duration::from_millis(70)).await;
+            assert!(gate.is_starved());
+            permits.into_iter().for_each(|it| it.finish(AttemptOutcome::Succeeded));
+        }
+        let _running = [admit(&gate), admit(&gate)];
+        admit(&gate).finish(AttemptOutcome::Rejected);
+        let entry = gate.enter(LOCAL, RequestKind::default());
+        assert!(!matches!(entry, GateEntry::Admitted(_)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -284,7 +317,7 @@ mod tests {
                 permits.push_back(permit);
                 assert!(permits.len() < 200, "the limit was lifted");
             }
-            tokio::time::advance(Duration::from_millis(70)).await;
+            advance(Duration::from_millis(70)).await;
             assert!(gate.is_starved());
             let done = permits.drain(..permits.len().min(3));
             done.for_each(|permit| permit.finish(AttemptOutcome::Succeeded));

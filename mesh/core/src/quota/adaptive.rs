@@ -101,6 +101,11 @@ impl AdaptiveLimit {
             .map(|_| self.available(limit, now).saturating_add(guests))
     }
 
+    /// Whether the limit applies to everyone.
+    pub(super) fn is_in_force(&self) -> bool {
+        self.reached_at.is_some()
+    }
+
     /// The limit for requests from other regions, which applies before there is any overload.
     pub(super) fn guest_limit(&self, now: Duration) -> Option<u32> {
         // An application that hangs must not look full.

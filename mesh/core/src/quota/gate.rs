@@ -206,6 +206,17 @@ impl<W> AdmissionGate<W> {
 
     /// Ends a request when its response begins, so that long responses hold no slot.
     pub fn finish(&mut self, admission: Admission, outcome: AttemptOutcome, now: Duration) {
+        self.record_end(admission, outcome, true, now);
+    }
+
+    /// The same in a proxy that is short of CPU. Its pauses look like a queue in the application, and must not start a
+    /// limit. One that applies already needs every response, or the application would seem to hang.
+    pub fn finish_starved(&mut self, admission: Admission, outcome: AttemptOutcome, now: Duration) {
+        let is_limited = admission.is_guest || self.queue_limit.is_in_force();
+        self.record_end(admission, outcome, is_limited, now);
+    }
+
+    fn record_end(&mut self, admission: Admission, outcome: AttemptOutcome, uses_latency: bool, now: Duration) {
         let Admission { call, kind, .. } = admission;
         let was_in_queue = admission.number.is_some_and(|number| self.occupancy.end(number));
         self.uncounted -= u32::from(admission.number.is_none());
@@ -221,7 +232,9 @@ impl<W> AdmissionGate<W> {
             // It has passed no queue.
             AttemptOutcome::Failed if is_immediate() => {}
             AttemptOutcome::Succeeded | AttemptOutcome::Failed | AttemptOutcome::Rejected => {
-                self.queue_limit.record_kind(kind, call, was_in_queue, now);
+                if uses_latency {
+                    self.queue_limit.record_kind(kind, call, was_in_queue, now);
+                }
                 if was_in_queue {
                     self.occupancy.record_response(call.started, now);
                     self.rejection_limit.record_served(call, now);
