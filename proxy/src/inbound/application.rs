@@ -42,7 +42,7 @@ const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// A starved proxy opens one connection per interval, unless a request has waited this long for one.
 const STARVED_DIAL_INTERVAL: Duration = Duration::from_millis(5);
 const STARVED_WAIT_MAX: Duration = Duration::from_secs(1);
-/// After this many responses in a row that close their connection, none is worth waiting for.
+/// After this many responses in a row that leave no connection to reuse, none is worth waiting for.
 const CLOSES_MAX: u32 = 3;
 
 /// An HTTP/1 connection to the application.
@@ -68,7 +68,7 @@ pub(crate) struct ApplicationPool {
     /// When a starved proxy may open the next one. Held by the first of the requests that wait.
     next_dial: tokio::sync::Mutex<Instant>,
     returned: Notify,
-    /// How many of the last responses have closed their connection.
+    /// How many of the last responses have left no connection to reuse.
     closes: AtomicU32,
     pub(crate) http2: http2::Http2ConnectionPool,
 }
@@ -100,6 +100,7 @@ impl ApplicationPool {
 
     /// Returns a connection to the pool. Its last response must have been read completely.
     pub(crate) fn return_connection(&self, connection: ApplicationHttp1Connection) {
+        self.closes.store(0, Ordering::Relaxed);
         let mut idle_connections = self.idle_connections.lock();
         if idle_connections.len() < IDLE_CONNECTIONS_MAX {
             idle_connections.push((connection, clock::now()));
@@ -124,10 +125,10 @@ impl ApplicationPool {
         }
     }
 
-    pub(crate) fn record_keep_alive(&self, keeps_alive: bool) {
+    /// Records a response whose connection cannot be reused: the application closes it, or the client has left.
+    pub(crate) fn record_close(&self) {
         let closes = self.closes.load(Ordering::Relaxed).saturating_add(1);
-        self.closes
-            .store(if keeps_alive { 0 } else { closes }, Ordering::Relaxed);
+        self.closes.store(closes, Ordering::Relaxed);
     }
 
     /// Whether a request is to wait for an idle connection. A starved proxy gets requests in bursts. A new connection for
@@ -150,7 +151,8 @@ impl ApplicationPool {
                 }
             }
         };
-        timeout(STARVED_WAIT_MAX, wait).await.ok()?
+        let waited = timeout(STARVED_WAIT_MAX, wait).await;
+        waited.unwrap_or_else(|_| self.take_idle(must_be_fresh))
     }
 
     pub(crate) async fn dial(&self) -> Result<TcpStream, DialError> {
@@ -263,12 +265,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn request_that_has_waited_too_long_still_takes_an_idle_connection() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let application = build_pool(&listener);
+        application.return_connection(application.connect_http1().await.unwrap());
+        starve(&application).await;
+        let _earlier_request = application.next_dial.lock().await;
+        assert!(application.wait_for_idle(false).await.is_some());
+    }
+
+    #[tokio::test]
     async fn no_request_waits_for_an_application_that_closes_its_connections() {
         let application = build_pool(&std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         starve(&application).await;
         for _ in 0..CLOSES_MAX {
             assert!(application.prefers_reuse());
-            application.record_keep_alive(false);
+            application.record_close();
         }
         assert!(!application.prefers_reuse());
         assert!(matches!(application.wait_for_idle(false).now_or_never(), Some(None)));

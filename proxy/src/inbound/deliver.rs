@@ -384,7 +384,11 @@ impl InboundHandler {
                 head.headers.insert(REASON, headers::reason_value(reason));
                 if reason == Reason::ApplicationBrokeOff {
                     self.mark_if_given_up(arrival, &mut head);
-                    mark_if_resent(respond, &mut head);
+                    // An exiting process can close its connections before its listener. The kernel then accepts the
+                    // second connection and resets it unread, so the client may still retry.
+                    if !matches!(&error, DeliveryError::NoResponse(cause) if cause.is_connection_reset()) {
+                        mark_if_resent(respond, &mut head);
+                    }
                 }
                 if respond.summary.is_redirected {
                     head.headers

@@ -87,12 +87,6 @@ impl InboundHandler {
                     (connection, was_pooled, respond.summary.is_resent) = (fresh, false, true);
                     continue;
                 }
-                // An exiting process can close its connections before its listener. The kernel then accepts the new
-                // connection, and resets it unread. The request has not run twice, so its client may still retry it.
-                Err(ExchangeError::Upstream(error)) if error.is_connection_reset() => {
-                    respond.summary.is_resent = false;
-                    return Err(DeliveryError::NoResponse(error));
-                }
                 result => result?,
             };
             if head.status.is_informational() {
@@ -101,15 +95,16 @@ impl InboundHandler {
             }
             mark_if_resent(respond, &mut head);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
-            self.application.record_keep_alive(keep_alive);
             let head = self.finalize_response(call, delivery, head);
             exchange::start_response(respond, &body, head, response_body.is_end_stream())
                 .map_err(DeliveryError::from_unsent_response)?;
-            exchange::forward_response(&mut upload, &mut body, to, &mut response_body, respond).await?;
-            if keep_alive && response_body.is_end_stream() && upload.is_done() {
+            let forwarded = exchange::forward_response(&mut upload, &mut body, to, &mut response_body, respond).await;
+            if forwarded.is_ok() && keep_alive && response_body.is_end_stream() && upload.is_done() {
                 self.application.return_connection(connection);
+            } else {
+                self.application.record_close();
             }
-            return Ok(());
+            return Ok(forwarded?);
         }
     }
 
