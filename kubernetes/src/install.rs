@@ -578,6 +578,15 @@ mod tests {
     }
 
     #[test]
+    fn shared_proxy_has_a_valid_weight_with_any_number_of_replicas() {
+        for (replicas, weight) in [(0, 100), (3, 33), (101, 1)] {
+            let objects = render_test_install(ChartValues::default(), &[&format!("sharedProxy.replicas={replicas}")]);
+            let pod = objects["Deployment isthmus-shared-proxy"].to_string();
+            assert!(pod.contains(&format!("workload.weight={weight}\"")), "{pod}");
+        }
+    }
+
+    #[test]
     fn helm_renders_the_same_objects() {
         test_support::require!(Tool("helm"));
         let ha = format!("{CHART}/values-ha.yaml");
@@ -586,6 +595,7 @@ mod tests {
             (ChartValues::highly_available(), &[], &["--values", &ha]),
             (ChartValues::default(), &NODE_PORTS, &[]),
             (ChartValues::default(), &HARDENED, &[]),
+            (ChartValues::default(), &["sharedProxy.replicas=0"], &[]),
             (
                 ChartValues::default(),
                 &["certificates.publishWait=1m", "signer.vault.address=https://vault"],

@@ -234,6 +234,10 @@ mod tests {
                 r#"podAnnotations={"a":true} is not valid: write each value as a string, for example {"name": "true"}"#,
             ),
             (
+                r#"image.pullSecrets=["pull"]"#,
+                r#"image.pullSecrets=["pull"] is not valid: write a list of references as JSON, for example [{"name": "my-secret"}]"#,
+            ),
+            (
                 "region=EU",
                 "region=EU is not valid: at most 63 lower-case letters, digits and inner hyphens",
             ),

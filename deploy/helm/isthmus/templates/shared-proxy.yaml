@@ -63,7 +63,7 @@ spec:
             - --set=workload.namespace=isthmus-system
             - --set=workload.address=$(POD_IP)
             # Every replica represents every pod, so their weights add up to that of one sidecar.
-            - --set=workload.weight={{ div 100 .Values.sharedProxy.replicas }}
+            - --set=workload.weight={{ div 100 (default 1 .Values.sharedProxy.replicas) | default 1 }}
             # Long enough for nodes to stop routing connections to this pod.
             - --set=drain.delay=3s
             - --set=drain.deadline=10s
