@@ -38,8 +38,8 @@ pub enum FetchError {
     Denied(String, Box<ObjectId>),
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("no system CA certificates found; install ca-certificates")]
-    NoRoots,
+    #[error("{0}")]
+    NoRoots(String),
     #[error("TLS failed")]
     Tls(#[source] io::Error),
     #[error("server certificate rejected")]
@@ -205,7 +205,7 @@ async fn connect(
         return Ok(stream);
     }
     let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
-    let connector = TlsConnector::from(tls.or_else(system_tls_config).ok_or(FetchError::NoRoots)?);
+    let connector = TlsConnector::from(tls.map_or_else(system_tls_config, Ok).map_err(FetchError::NoRoots)?);
     Ok(Box::new(
         connector.connect(name, stream).await.map_err(describe_tls_error)?,
     ))

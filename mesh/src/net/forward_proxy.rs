@@ -186,7 +186,7 @@ async fn dial_proxy(proxy: Uri) -> io::Result<TokioIo<Stream>> {
     let stream = dial_tcp(&format_proxy_address(&proxy), CONNECT_TIMEOUT).await;
     let mut stream: Stream = Box::new(stream.map_err(io::Error::other)?);
     if is_https(&proxy) {
-        let tls = system_tls_config().ok_or_else(|| io::Error::other("no system CA certificates found"))?;
+        let tls = system_tls_config().map_err(io::Error::other)?;
         stream = start_tls(stream, tls, proxy.host().unwrap_or_default()).await?;
     }
     Ok(TokioIo::new(stream))

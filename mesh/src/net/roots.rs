@@ -44,10 +44,15 @@ pub fn client_config_builder_for(
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
-/// A TLS configuration that trusts the system roots, or `None` if there are none.
-pub(super) fn system_tls_config() -> Option<Arc<ClientConfig>> {
-    static TRUST: OnceLock<Option<Arc<ClientConfig>>> = OnceLock::new();
-    let load = || Some(Arc::new(client_config_builder(None).ok()?.with_no_client_auth()));
+/// A TLS configuration that trusts the system roots. Fails if there are none.
+pub(super) fn system_tls_config() -> Result<Arc<ClientConfig>, String> {
+    static TRUST: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
+    let load = || match client_config_builder(None) {
+        Ok(builder) => Ok(Arc::new(builder.with_no_client_auth())),
+        Err(error) => Err(format!(
+            "{error}; install ca-certificates, or correct SSL_CERT_FILE and SSL_CERT_DIR"
+        )),
+    };
     TRUST.get_or_init(load).clone()
 }
 
