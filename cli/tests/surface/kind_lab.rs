@@ -32,6 +32,7 @@ fn kind_errors_name_the_cause() {
         (&["up", "--clusters", "2"], 1, "installation failed in eu;"),
         (&["up", "--set", "gateway.replica=1"], 2, "unknown value"),
         (&["up", "--chart", "."], 3, ". has no Chart.yaml"),
+        (&["up", "--gateway-api", "crds.yaml"], 2, "crds.yaml does not exist"),
         (&["test", "helm"], 2, "--chart DIR"),
         (&["test", "local", "remot"], 2, "unknown story remot"),
         (&["break", "pause", "ap"], 3, "the lab has: eu us"),

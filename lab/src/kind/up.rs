@@ -46,6 +46,11 @@ impl KindLab {
         // Find a wrong value before minutes are spent on the image and the clusters.
         let rendered = first.render_chart(&settings);
         rendered.map_err(CliError::usage)?;
+        if let Some(path) = gateway_api.filter(|source| !source.contains("://") && !Path::new(source).exists()) {
+            return Err(CliError::usage(format!(
+                "--gateway-api: {path} does not exist; give a file, directory or URL"
+            )));
+        }
         self.prepare_clusters(&clusters, &settings)?;
         if let Some(source) = gateway_api {
             options.report("installing the Gateway API");
