@@ -41,6 +41,8 @@ pub(crate) const UPGRADE_AFTER_BODY: HeaderName = HeaderName::from_static("x-ist
 pub(crate) const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason");
 /// An error response whose cause lies further down a chain of services, where a proxy has already given up retrying.
 pub(crate) const GAVE_UP: HeaderName = HeaderName::from_static("x-isthmus-gave-up");
+/// The application closed its connection without reading the request, which is then unlikely to have crashed it.
+pub(crate) const UNREAD: HeaderName = HeaderName::from_static("x-isthmus-unread");
 
 /// The gRPC status, found in the trailers or in the headers of a trailers-only response.
 pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");

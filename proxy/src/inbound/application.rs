@@ -26,6 +26,7 @@ use tokio::{
 
 use super::{ApplicationDialer, DeliveryError, InboundConfig, ServedPort, concurrency::ConcurrencyGate};
 use crate::http::{
+    body::BodyError,
     http1::{Http1Reader, Http1Writer},
     http2,
     memory::{FlowControlWindows, MemoryBudget},
@@ -50,6 +51,15 @@ const CLOSES_MAX: u32 = 3;
 pub(crate) struct ApplicationHttp1Connection {
     pub(crate) reader: Http1Reader<OwnedReadHalf>,
     pub(crate) writer: Http1Writer<OwnedWriteHalf>,
+}
+
+impl ApplicationHttp1Connection {
+    /// Whether the connection ended with `error` before the application had read all that it was sent. The kernel then
+    /// resets it. This is no proof, because an application can also ask for a reset.
+    pub(super) fn was_closed_unread(&self, error: &BodyError) -> bool {
+        // If the data arrived after the close, a read reports only the close, and the reset stays pending.
+        error.is_connection_reset() || matches!(self.writer.get_ref().as_ref().take_error(), Ok(Some(_)))
+    }
 }
 
 /// Connection pool for one application port.
@@ -284,6 +294,28 @@ mod tests {
         }
         assert!(!application.prefers_reuse());
         assert!(matches!(application.wait_for_idle(false).now_or_never(), Some(None)));
+    }
+
+    #[tokio::test]
+    async fn request_that_arrives_after_the_close_is_unread() {
+        use std::io::Read;
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let application = build_pool(&listener);
+        for is_closed_first in [false, true] {
+            let connection = application.connect_http1().await.unwrap();
+            let socket = connection.writer.get_ref().as_ref();
+            let accepted = Some(listener.accept().unwrap().0).filter(|_| !is_closed_first);
+            socket.writable().await.unwrap();
+            socket.try_write(b"GET").unwrap();
+            if let Some(mut accepted) = accepted {
+                accepted.read_exact(&mut [0; 3]).unwrap();
+            } else {
+                socket.ready(tokio::io::Interest::ERROR).await.unwrap();
+            }
+            assert_eq!(socket.peek(&mut [0]).await.unwrap(), 0);
+            assert_eq!(connection.was_closed_unread(&BodyError::Closed), is_closed_first);
+        }
     }
 
     #[tokio::test]

@@ -34,7 +34,7 @@ use crate::{
         body::{ReadBody, ResponseWriter},
         call::{ProxyRequest, RequestHandler, ResponseOutcome},
         exchange,
-        headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER},
+        headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER, UNREAD},
         multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
         revocation::run_until_revoked,
         task_pool::TaskPoolJob,
@@ -78,8 +78,8 @@ struct Delivery<'a> {
 }
 
 /// Marks an error response as not worth retrying if its request may have run twice here already.
-fn mark_if_resent(respond: &ObservedResponder<'_, impl ResponseWriter>, head: &mut response::Parts) {
-    if respond.summary.is_resent && head.status.is_server_error() {
+fn mark_if_run_twice(respond: &ObservedResponder<'_, impl ResponseWriter>, head: &mut response::Parts) {
+    if respond.summary.count_reads() > 1 && head.status.is_server_error() {
         head.headers.insert(GAVE_UP, HeaderValue::from_static("1"));
     }
 }
@@ -384,10 +384,9 @@ impl InboundHandler {
                 head.headers.insert(REASON, headers::reason_value(reason));
                 if reason == Reason::ApplicationBrokeOff {
                     self.mark_if_given_up(arrival, &mut head);
-                    // An exiting process can close its connections before its listener. The kernel then accepts the
-                    // second connection and resets it unread, so the client may still retry.
-                    if !matches!(&error, DeliveryError::NoResponse(cause) if cause.is_connection_reset()) {
-                        mark_if_resent(respond, &mut head);
+                    mark_if_run_twice(respond, &mut head);
+                    if respond.summary.count_reads() == 0 {
+                        head.headers.insert(UNREAD, HeaderValue::from_static("1"));
                     }
                 }
                 if respond.summary.is_redirected {

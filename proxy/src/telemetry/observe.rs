@@ -52,6 +52,8 @@ pub(crate) struct ResponseSummary {
     pub(crate) is_body_abandoned: bool,
     /// The server's proxy sent the request again, because the application closed a reused connection.
     pub(crate) is_resent: bool,
+    /// How often the application closed a connection without reading the request.
+    pub(crate) unread_sends: u8,
     /// It was returned only to save it a short wait, and is recorded by the endpoint that serves it.
     pub(crate) is_redirected: bool,
     /// The request is no evidence about the service, so the registry does not get it.
@@ -76,6 +78,11 @@ enum InjectedFault {
 }
 
 impl ResponseSummary {
+    /// How often the application may have read a request that its proxy has sent to it.
+    pub(crate) fn count_reads(&self) -> u8 {
+        1 + u8::from(self.is_resent) - self.unread_sends
+    }
+
     /// Attributes a broken response to a drill. A drain that left a request without any response has still failed it.
     pub(crate) fn mark_closed_by(&mut self, cause: DrillClose) {
         let has_begun = self.code != 0 && self.reason.is_none();

@@ -67,6 +67,10 @@ impl<W: AsyncWrite + Unpin + Send> Http1Writer<W> {
         }
     }
 
+    pub(crate) fn get_ref(&self) -> &W {
+        &self.io
+    }
+
     /// A writer for a plaintext socket. While data that ends with the connection is unfinished, closing resets it.
     pub(crate) fn for_socket(io: W) -> Self
     where

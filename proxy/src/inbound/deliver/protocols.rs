@@ -6,7 +6,7 @@ use futures_util::TryFutureExt;
 use http::{Method, StatusCode};
 use mesh::{model::Protocol, rules::access::JwtClaims};
 
-use super::{Delivery, InboundHandler, mark_if_resent};
+use super::{Delivery, InboundHandler, mark_if_run_twice};
 use crate::{
     http::{
         body::{BodyError, BodyTransfer, EmptyBody, ReadBody, ResponseWriter},
@@ -73,13 +73,15 @@ impl InboundHandler {
             let result =
                 exchange::await_response(&mut upload, &mut body, to, &mut response, respond, poll_no_timeout).await;
             let (mut head, mut response_body) = match result {
-                // The application closed the idle connection just as it was reused; retry on a new one. If its own
-                // request has failed meanwhile, it has more likely crashed on that.
-                Err(ExchangeError::Upstream(error @ (BodyError::Closed | BodyError::Io(_))))
-                    if was_pooled
-                        && can_repeat
-                        && !self.local.shared.telemetry.has_outbound_trouble_since(delivery.arrival) =>
-                {
+                Err(ExchangeError::Upstream(error @ (BodyError::Closed | BodyError::Io(_)))) => {
+                    // An application can act on a request without reading its body.
+                    respond.summary.unread_sends += u8::from(end_of_stream && connection.was_closed_unread(&error));
+                    // If the application closed the idle connection just as it was reused, retry on a new one. If its
+                    // own request has failed meanwhile, it has more likely crashed on that.
+                    let telemetry = &self.local.shared.telemetry;
+                    if !was_pooled || !can_repeat || telemetry.has_outbound_trouble_since(delivery.arrival) {
+                        return Err(DeliveryError::NoResponse(error));
+                    }
                     // If it accepts no new connection, this request may have crashed it.
                     let Ok(fresh) = Box::pin(self.application.connect_http1()).await else {
                         return Err(DeliveryError::NoResponse(error));
@@ -93,7 +95,7 @@ impl InboundHandler {
                 let text = "the application switched protocols without an upgrade request";
                 return Err(DeliveryError::NoUpgrade(StatusCode::BAD_GATEWAY, text));
             }
-            mark_if_resent(respond, &mut head);
+            mark_if_run_twice(respond, &mut head);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
             let head = self.finalize_response(call, delivery, head);
             exchange::start_response(respond, &body, head, response_body.is_end_stream())

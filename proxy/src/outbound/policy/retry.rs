@@ -3,16 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use http::{HeaderValue, header::CONTENT_LENGTH};
-use mesh::route::{
-    PlanAvailability,
-    balance::{AttemptFailure, AttemptSequence, BalancedEndpoint},
-    eject::MonotonicTime,
+use mesh::{
+    route::{
+        PlanAvailability,
+        balance::{AttemptFailure, AttemptSequence, BalancedEndpoint},
+        eject::MonotonicTime,
+    },
+    traffic::Reason,
 };
 
 use crate::{
     http::{
         call::ProxyRequest,
-        headers::{RETRY, SPILLOVER, get_header_str, spillover_value},
+        headers::{RETRY, SPILLOVER, UNREAD, get_header_str, spillover_value},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -59,6 +62,9 @@ impl RetryState {
     pub(crate) fn record_response(&mut self, response: &UpstreamResponse) {
         let knows_spillover = || response.head.headers.contains_key(SPILLOVER);
         self.sequence.record_response(response.result, knows_spillover);
+        if response.result.reason == Some(Reason::ApplicationBrokeOff) && response.head.headers.contains_key(UNREAD) {
+            self.sequence.record_unread();
+        }
         (self.expired_per_try, self.injected) = (None, None);
     }
 

@@ -1,7 +1,10 @@
 //! Tests that a request which may have run twice is logged as such.
 
 use std::{
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -11,6 +14,7 @@ use http_body_util::Full;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use self::Failure::{CloseUnread, ReadAndClose, Unavailable};
 use crate::{
     telemetry::AccessLogFilter,
     testing::{ProxyTestMesh, eventually, send_test_get, send_test_request},
@@ -100,33 +104,83 @@ async fn request_that_crashes_its_handler_is_not_repeated_by_both_proxies() {
     }
 }
 
+/// What an application that exits does with a request.
+#[derive(Clone, Copy, Debug)]
+enum Failure {
+    CloseUnread,
+    ReadAndClose,
+    Unavailable,
+}
+
+/// Sends a GET whose first two arrivals at any replica fail. Returns its status, and how often it arrived.
+async fn send_to_exiting_replicas(replicas: usize, is_reused: bool, failures: [Failure; 2]) -> (u16, usize) {
+    let (mut world, arrivals) = (ProxyTestMesh::new(), Arc::new(AtomicUsize::new(0)));
+    for replica in 0..replicas {
+        let arrivals = Arc::clone(&arrivals);
+        let exiting = world.start_custom_application(move |mut stream, _| {
+            let arrivals = Arc::clone(&arrivals);
+            async move {
+                let mut request = [0; 4096];
+                while let Ok(length @ 1..) = stream.peek(&mut request).await {
+                    let is_exit = request.starts_with(b"GET /exit");
+                    let arrival = is_exit.then(|| arrivals.fetch_add(1, Ordering::Relaxed));
+                    let failure = arrival.and_then(|at| failures.get(at));
+                    if matches!(failure, Some(CloseUnread)) {
+                        return;
+                    }
+                    stream.read_exact(&mut request[..length]).await.unwrap();
+                    let status = match failure {
+                        None => 200,
+                        Some(Unavailable) => 503,
+                        Some(_) => return,
+                    };
+                    let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
+                    stream.write_all(response.as_bytes()).await.unwrap();
+                }
+            }
+        });
+        let exiting = exiting.await;
+        world.start_workload(&format!("ep-{replica}"), "pay.shop", "eu", exiting);
+    }
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    if is_reused {
+        assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 200);
+    }
+    let status = send_test_get(client.address(), "pay.shop", "/exit").await.status;
+    world.tasks.shutdown().trigger();
+    (status, arrivals.load(Ordering::Relaxed))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn request_is_retried_if_its_application_closes_connections_before_the_listener() {
-    let mut world = ProxyTestMesh::new();
-    let exiting = world.start_custom_application(|mut stream, arrivals| async move {
-        let mut request = [0; 4096];
-        while let Ok(length @ 1..) = stream.peek(&mut request).await {
-            let is_exit = request.starts_with(b"GET /exit");
-            let arrival = is_exit.then(|| arrivals.fetch_add(1, Ordering::Relaxed));
-            // As in the accept queue of a listener that closes, the unread request causes a reset.
-            if arrival == Some(1) {
-                return;
-            }
-            stream.read_exact(&mut request[..length]).await.unwrap();
-            if arrival == Some(0) {
-                return;
-            }
-            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
-        }
-    });
-    let exiting = exiting.await;
-    world.start_workload("ep-1", "pay.shop", "eu", exiting.clone());
-    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
-    // This leaves an idle connection to the application.
-    assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 204);
-    assert_eq!(send_test_get(client.address(), "pay.shop", "/exit").await.status, 204);
-    assert_eq!(exiting.requests.load(Ordering::Relaxed), 3);
-    world.tasks.shutdown().trigger();
+    for failures in [
+        [CloseUnread, CloseUnread],
+        [CloseUnread, ReadAndClose],
+        [CloseUnread, Unavailable],
+        [ReadAndClose, CloseUnread],
+    ] {
+        assert_eq!(
+            send_to_exiting_replicas(1, true, failures).await,
+            (200, 3),
+            "{failures:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_goes_to_a_third_replica_unless_two_have_read_it_and_broken_off() {
+    for (failures, expected) in [
+        ([CloseUnread, CloseUnread], (200, 3)),
+        ([CloseUnread, ReadAndClose], (200, 3)),
+        ([ReadAndClose, CloseUnread], (200, 3)),
+        ([ReadAndClose, ReadAndClose], (502, 2)),
+    ] {
+        assert_eq!(
+            send_to_exiting_replicas(3, false, failures).await,
+            expected,
+            "{failures:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

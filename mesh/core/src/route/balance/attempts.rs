@@ -58,7 +58,8 @@ pub struct AttemptSequence<E> {
     alternative: Option<Arc<E>>,
     /// The first application that broke off. The request may have crashed it.
     broken: Option<Arc<E>>,
-    has_broken_two: bool,
+    /// The applications that broke off after they may have read the request.
+    crashed: Vec<Arc<E>>,
 }
 
 impl<E> Default for AttemptSequence<E> {
@@ -81,7 +82,7 @@ impl<E> Default for AttemptSequence<E> {
             last_resort: None,
             alternative: None,
             broken: None,
-            has_broken_two: false,
+            crashed: Vec::new(),
         }
     }
 }
@@ -92,7 +93,8 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     }
 
     pub fn can_retry(&self) -> bool {
-        (self.attempts_left() > 0 || self.last_resort.is_some()) && !self.has_broken_two
+        let has_crashed_two = self.crashed.iter().any(|it| !it.is_same_endpoint(&self.crashed[0]));
+        (self.attempts_left() > 0 || self.last_resort.is_some()) && !has_crashed_two
     }
 
     /// Records the response of the endpoint that was tried last. `knows_spillover` is whether its proxy has taken up the offer.
@@ -123,9 +125,15 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
 
     fn record_break(&mut self) {
         if let Some(last) = self.tried.last() {
-            let first = self.broken.get_or_insert_with(|| Arc::clone(last));
-            self.has_broken_two |= !first.is_same_endpoint(last);
+            self.broken.get_or_insert_with(|| Arc::clone(last));
+            self.crashed.push(Arc::clone(last));
         }
+    }
+
+    /// Records that the application that has just broken off had not read the request, as when replicas stop together.
+    /// That is no proof, so the last replica of another region is still spared.
+    pub fn record_unread(&mut self) {
+        self.crashed.pop();
     }
 
     /// Whether the request may have crashed a replica, and `endpoint` is the last one of another region.
