@@ -1,6 +1,7 @@
 //! `isthmus peer`: manages federated regions and the services imported from them.
 
 mod connect;
+mod links;
 mod same_mesh;
 
 use proto::admin::v1::{
@@ -12,7 +13,7 @@ use crate::{
     cmd::CommandContext,
     connect::rpc,
     failure::CliResult,
-    render::{TextTable, format_millis},
+    render::{TextTable, format_millis, print_stderr},
 };
 
 pub(crate) async fn run(context: &CommandContext, command: PeerCommand) -> CliResult {
@@ -34,8 +35,14 @@ pub(crate) async fn run(context: &CommandContext, command: PeerCommand) -> CliRe
         PeerCommand::Join { token, same_mesh } => {
             let mut peer = rpc!(client.join_peer(JoinPeerRequest { token })).await?;
             let mut text = render_joined_peer(&peer);
+            let regions = &[peer.region.clone()];
+            if let Some(linked) = links::wait_for_links(&client, regions).await.pop() {
+                peer = linked;
+            } else {
+                let warning = format!("warning: {} has not connected yet; run `isthmus peer list`", regions[0]);
+                print_stderr(&context.printer.hints.add_to_hints(&warning));
+            }
             if same_mesh {
-                let regions = std::slice::from_ref(&peer.region);
                 let added = same_mesh::add_peers(&client, regions).await;
                 let next = format!("the regions are joined; run `isthmus peer same-mesh {}`", peer.region);
                 let done = added.map_err(|error| error.with_hint(next))?;

@@ -4,6 +4,7 @@ use futures_util::{StreamExt, stream};
 use proto::admin::v1::{CreatePeerTokenRequest, JoinPeerRequest, Peer, Status, StatusRequest};
 use serde::Serialize;
 
+use super::links::wait_for_links;
 use crate::{
     args::{DEFAULT_CREDENTIALS, GlobalOptions},
     cmd::CommandContext,
@@ -14,6 +15,7 @@ use crate::{
 
 /// Regions or pairs in progress. Each region may run `kubectl`, and each new pair exchanges snapshots.
 const CONCURRENCY_MAX: usize = 8;
+const LINK_DOWN: &str = "the link is down";
 /// A token is redeemed at once. This allows for clocks that differ.
 const TOKEN_TTL_SECONDS: u64 = 600;
 
@@ -100,7 +102,7 @@ impl PeeringTarget {
     async fn peer_with(&self, other: &Self, dry_run: bool) -> Result<(&'static str, &'static str), String> {
         match (self.find_peer(other)?, other.find_peer(self)?) {
             (Some(peer), Some(_)) if peer.connected => return Ok(("unchanged", "")),
-            (Some(_), Some(_)) => return Ok(("unchanged", "the link is down")),
+            (Some(_), Some(_)) => return Ok(("unchanged", LINK_DOWN)),
             (None, None) => {}
             // Joining would replace the peer's roots, and it may be another region of the same name.
             (own, _) => {
@@ -119,6 +121,20 @@ impl PeeringTarget {
             self.join(other).await.map_err(|second| format!("{first}; {second}"))?;
         }
         Ok(("created", ""))
+    }
+
+    /// Waits for the links of the new `pairs` that begin with this region, and marks those that stay down.
+    async fn wait_for_new_pairs(&self, pairs: &mut [PairOutcome]) {
+        let Ok((client, _)) = &self.connection else { return };
+        let is_new = |pair: &&mut PairOutcome| pair.change == "created" && pair.regions[0] == self.name;
+        let created: Vec<_> = pairs.iter_mut().filter(is_new).collect();
+        let regions: Vec<_> = created.iter().map(|pair| pair.regions[1].clone()).collect();
+        let linked = wait_for_links(client, &regions).await;
+        for pair in created {
+            if !linked.iter().any(|peer| peer.region == pair.regions[1]) {
+                LINK_DOWN.clone_into(&mut pair.detail);
+            }
+        }
     }
 }
 
@@ -139,7 +155,12 @@ pub(super) async fn run(context: &CommandContext, regions: &[String], hubs: &[St
             }
         }));
     }
-    let pairs: Vec<_> = stream::iter(pairs).buffered(CONCURRENCY_MAX).collect().await;
+    let mut pairs: Vec<_> = stream::iter(pairs).buffered(CONCURRENCY_MAX).collect().await;
+    if !dry_run {
+        for target in &targets {
+            target.wait_for_new_pairs(&mut pairs).await;
+        }
+    }
     let (all, failed) = (pairs.len(), pairs.iter().filter(|it| it.change == "failed").count());
     context.print_output(&PeeringReport { dry_run, pairs }, render_report)?;
     if failed > 0 {
