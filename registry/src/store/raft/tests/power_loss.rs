@@ -63,6 +63,15 @@ impl PowerLossDisk {
     fn cut_power(&self) -> bool {
         command_succeeds(Command::new("perl").args(["-e", SHUTDOWN]).arg(&self.mount))
     }
+
+    /// Mounts a copy of the image. A mount namespace that any process has created meanwhile keeps the file system that was
+    /// shut down, and mounting the same file would return that one.
+    fn restore_power(&self) -> bool {
+        let copy = self.image.with_extension("copy");
+        assert!(command_succeeds(Command::new("cp").arg(&self.image).arg(&copy)));
+        std::fs::rename(copy, &self.image).unwrap();
+        self.mount()
+    }
 }
 
 impl Drop for PowerLossDisk {
@@ -110,7 +119,7 @@ async fn acknowledged_writes_survive_power_loss() {
         );
         drop(running.tasks);
         eventually("the cut file system is released", || disk.unmount().then_some(())).await;
-        assert!(disk.mount(), "the file system is mounted again");
+        assert!(disk.restore_power(), "the file system is mounted again");
         world.start(1).await;
         let replica = world.replica(1);
         replica.linearize().await.unwrap();
