@@ -28,6 +28,8 @@ use crate::{
 /// A process writes its profile when it exits, which includes its drain.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const CONCURRENCY: [usize; 2] = [1, 32];
+/// Only for the sidecars: the ingress refuses this many streams on one HTTP/2 connection.
+const BUSY_CONNECTIONS: usize = 256;
 const BROWSER_HEADERS: &str = "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0\r\n\
     Accept: application/json, text/plain, */*\r\nAccept-Language: en-US,en;q=0.5\r\nAccept-Encoding: gzip, br\r\n\
     Connection: keep-alive\r\nCookie: session=8f14e45fceea167a; theme=dark\r\nX-Requested-With: fetch\r\n";
@@ -93,6 +95,8 @@ async fn exercise_sidecars(bench: &BenchContext, outbound: SocketAddr) -> anyhow
         let load = grpc::run_grpc_load(&tally, outbound, &authority, clients);
         tally.count_for(length, load).await?;
     }
+    let load = load::run_http_load(&tally, outbound, &requests, BUSY_CONNECTIONS);
+    tally.count_for(length * 2, load).await?;
     let mut stream = connect_nodelay(outbound).await?;
     let request = format!("GET /large HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
