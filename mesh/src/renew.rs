@@ -190,13 +190,14 @@ fn order_credentials<'a>(
 async fn exchange_credential(
     settings: &ObtainIdentityOptions,
     credential: &JoinCredential,
+    key: &KeyRequest,
 ) -> Result<IssuedSvid, CertIssueError> {
     let trust = credential
         .trust()
         .map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
     let request = |trust: BootstrapTrust| async move {
         let proof = credential.load_proof().await?;
-        request_certificate(settings, &trust.into(), credential.trust_domain(), proof).await
+        request_certificate(settings, &trust.into(), credential.trust_domain(), proof, key).await
     };
     match request(trust.clone()).await {
         Err(CertIssueError::Dial(_)) => request(trust.of_previous_root()).await,
@@ -204,17 +205,17 @@ async fn exchange_credential(
     }
 }
 
-/// Requests a certificate once, trying each address.
+/// Requests a certificate once, trying each address. A retry must have the same `key`: only then does the registry
+/// repeat a lost response without another use of the token.
 async fn request_certificate(
     settings: &ObtainIdentityOptions,
     credentials: &ClientCredentials,
     domain: &TrustDomain,
     proof: JoinProof,
+    key: &KeyRequest,
 ) -> Result<IssuedSvid, CertIssueError> {
-    let key = proof
-        .key_of
-        .as_ref()
-        .map_or_else(KeyRequest::generate, KeyRequest::for_same_key)?;
+    let old_key = proof.key_of.as_ref().map(KeyRequest::for_same_key).transpose()?;
+    let key = old_key.as_ref().unwrap_or(key);
     let request = pb::IssueRequest {
         csr: key.der().to_vec().into(),
         join_token: proof.join_token,
@@ -268,6 +269,7 @@ async fn join_mesh(
 ) -> Result<IssuedSvid, ObtainIdentityError> {
     let mut backoff = ExponentialBackoff::new(settings.retry.0, settings.retry.1);
     let mut refusals = vec![0; credentials.len()];
+    let key = KeyRequest::generate().map_err(ObtainIdentityError::Key)?;
     loop {
         let mut failures = Vec::new();
         for (credential, refusals) in credentials.iter().zip(&mut refusals) {
@@ -277,7 +279,7 @@ async fn join_mesh(
                 failures.push(expired.into());
                 continue;
             }
-            let attempt = Box::pin(exchange_credential(settings, credential));
+            let attempt = Box::pin(exchange_credential(settings, credential, &key));
             let error = match stop
                 .run_until_triggered(attempt)
                 .await
@@ -349,7 +351,8 @@ impl SvidRenewer {
                 () = self.wait_for_new_root() => {}
             }
             let mut backoff = ExponentialBackoff::new(RENEW_RETRY.0.min(life / 20), RENEW_RETRY.1.min(life / 10));
-            while let Err(error) = self.renew().await {
+            let mut key = None;
+            while let Err(error) = self.renew(&mut key).await {
                 self.failed.increment(1);
                 self.log_renewal_failure(&error);
                 self.seconds_left.set(seconds_until_expiry(&self.identity.svid()));
@@ -386,13 +389,13 @@ impl SvidRenewer {
     }
 
     /// TLS refuses an SVID that is not valid now, and a root that it does not know. The SVID then goes in the request.
-    async fn request_renewal(&self) -> Result<IssuedSvid, CertIssueError> {
+    async fn request_renewal(&self, key: &KeyRequest) -> Result<IssuedSvid, CertIssueError> {
         let (svid, domain) = (self.identity.svid(), self.identity.trust_domain());
         let is_valid = seconds_until_expiry(&svid) > 0.0 && !svid.is_from_future(clock::wall());
         let mut first_error = None;
         if is_valid {
             let credentials = self.identity.clone().into();
-            match request_certificate(&self.settings, &credentials, &domain, JoinProof::default()).await {
+            match request_certificate(&self.settings, &credentials, &domain, JoinProof::default(), key).await {
                 Err(error @ CertIssueError::Dial(_)) => first_error = Some(error),
                 result => return result,
             }
@@ -403,7 +406,7 @@ impl SvidRenewer {
             bundle,
         });
         for credential in order_credentials(expired.as_ref(), self.credential.as_ref().filter(|_| !is_valid)) {
-            match Box::pin(exchange_credential(&self.settings, credential)).await {
+            match Box::pin(exchange_credential(&self.settings, credential, key)).await {
                 Ok(issued) => return Ok(issued),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
@@ -412,20 +415,25 @@ impl SvidRenewer {
     }
 
     /// Falls back to the platform's token if the registry refuses, as it does under a binding with `renewWithToken`.
-    async fn request_renewal_or_join(&self) -> Result<IssuedSvid, CertIssueError> {
-        let renewed = self.request_renewal().await;
+    async fn request_renewal_or_join(&self, key: &KeyRequest) -> Result<IssuedSvid, CertIssueError> {
+        let renewed = self.request_renewal(key).await;
         if matches!(&renewed, Err(CertIssueError::Status(status)) if status.code() == Code::PermissionDenied)
             && let Some(OidcCredentials { source, .. }) = self.settings.oidc.clone()
             && let Some(bundle) = self.identity.bundle(&self.identity.trust_domain())
         {
             let credential = JoinCredential::Oidc(OidcCredentials { source, bundle });
-            return Box::pin(exchange_credential(&self.settings, &credential)).await;
+            return Box::pin(exchange_credential(&self.settings, &credential, key)).await;
         }
         renewed
     }
 
-    async fn renew(&self) -> Result<(), CertIssueError> {
-        let (domain, issued) = (self.identity.trust_domain(), self.request_renewal_or_join().await?);
+    /// `key` keeps the new key from one attempt to the next.
+    async fn renew(&self, key: &mut Option<KeyRequest>) -> Result<(), CertIssueError> {
+        let key = match key {
+            Some(key) => key,
+            None => key.insert(KeyRequest::generate()?),
+        };
+        let (domain, issued) = (self.identity.trust_domain(), self.request_renewal_or_join(key).await?);
         // Verifying the new certificate may need a newer trust bundle, for example after a CA rotation. The registry
         // watch may not have delivered it yet.
         let known = self.identity.bundle(&domain).map_or(0, |bundle| bundle.sequence());

@@ -48,7 +48,7 @@ impl KeyRequest {
     ///
     /// # Errors
     /// Fails if the chain is not an SVID or does not match the key.
-    pub fn complete(self, chain: Vec<Vec<u8>>) -> Result<Svid, SvidError> {
+    pub fn complete(&self, chain: Vec<Vec<u8>>) -> Result<Svid, SvidError> {
         Svid::parse(chain, self.key.serialize_der())
     }
 }

@@ -1,4 +1,4 @@
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 
 use parking_lot::Mutex;
 use proto::registry::v1::certificates_server::{Certificates, CertificatesServer};
@@ -27,6 +27,7 @@ struct MockAuthority {
     ca: TestCa,
     life: Duration,
     refusals: Mutex<VecDeque<Status>>,
+    csrs: Mutex<HashSet<Vec<u8>>>,
     asked: mpsc::Sender<(Option<SpiffeId>, String)>,
 }
 
@@ -35,6 +36,7 @@ impl Certificates for MockAuthorityService {
     async fn issue(&self, request: Request<pb::IssueRequest>) -> Result<Response<pb::IssueReply>, Status> {
         let caller = GrpcCaller::from_request(&request).and_then(|caller| caller.id.clone());
         let request = request.into_inner();
+        self.0.csrs.lock().insert(request.csr.to_vec());
         let _ = self.0.asked.send((caller, request.join_token)).await;
         let refusal = self.0.refusals.lock().pop_front();
         if let Some(refusal) = refusal {
@@ -73,6 +75,7 @@ impl RenewalFixture {
             ca: TestCa::new("eu"),
             life,
             refusals: Mutex::default(),
+            csrs: Mutex::default(),
             asked,
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -191,6 +194,7 @@ async fn svid_authenticates_its_own_renewal_and_is_saved() {
         assert!(clock::now() < deadline, "not renewed");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+    assert_ne!(identity.svid().key_pkcs8(), first.key_pkcs8());
     shutdown_tasks(tasks).await;
     assert!(metrics.render().contains("isthmus_certificate_renewed_total"));
 }
@@ -216,6 +220,7 @@ async fn join_retries_while_registry_is_unavailable() {
     for _ in 0..6 {
         world.next_request().await;
     }
+    assert_eq!(world.authority.csrs.lock().len(), 1, "each attempt repeats the request");
     shutdown_tasks(tasks).await;
 }
 

@@ -11,7 +11,9 @@ use mesh::{
     net::grpc::GrpcCaller,
     runtime::clock,
 };
+use prost::Message;
 use proto::registry::v1 as pb;
+use sha2::{Digest, Sha256};
 use tracing::info;
 
 use super::{
@@ -31,7 +33,8 @@ use crate::{
     registration::RegistrationError,
     store::{
         catalog::{
-            CatalogCommand, CatalogState, CommandRejection, CommandReply, LONG_ACCOUNTS_LEVEL, TokenDigest, TokenGrant,
+            CatalogCommand, CatalogState, CommandRejection, CommandReply, LONG_ACCOUNTS_LEVEL, REPEATED_JOIN_LEVEL,
+            TokenDigest, TokenGrant,
         },
         raft::propose::ProposeError,
     },
@@ -98,7 +101,7 @@ impl CertificateApi {
             let is_workload = |grant: &TokenGrant| matches!(grant, TokenGrant::Workload { .. });
             let digest = compute_token_digest(&request.join_token)?;
             self.check_token_holder(digest, workload.as_ref())?;
-            let grant = redeem_token(context, digest, is_workload).await?;
+            let grant = redeem_token(context, digest, &request, is_workload).await?;
             let id = attest::approve_identity(AttestationProof::Token(&grant), &context.trust_domain)?.id;
             context.metrics.issued_by_token.increment(1);
             // Operator names are assigned by whoever adds the operator, not by the requester.
@@ -289,13 +292,17 @@ fn fronted_address_identity(context: &NodeContext, fronted: &FrontedAddress<'_>)
 }
 
 /// Consumes one use of a token and returns its grant. Unknown tokens are rejected without a Raft proposal, so that
-/// unauthenticated floods cannot reach the log. A token of the wrong kind is not consumed.
+/// unauthenticated floods cannot reach the log. A token of the wrong kind is not consumed. Neither is a second
+/// use, if a client repeats its `request` because it got no response.
 pub(super) async fn redeem_token(
     context: &NodeContext,
     digest: TokenDigest,
+    request: &impl Message,
     is_right_kind: fn(&TokenGrant) -> bool,
 ) -> ApiResult<TokenGrant> {
-    let grant = |state: &CatalogState| state.token(&digest).map(|token| token.grant.clone());
+    // A request is longer than a secret, so no secret has this digest.
+    let request = Sha256::digest(request.encode_to_vec()).into();
+    let grant = |state: &CatalogState| Some(state.token(&digest).or(state.token(&request))?.grant.clone());
     let mut found = grant(&context.replica.state());
     if found.is_none() {
         // The token may have just been created through another node.
@@ -307,7 +314,10 @@ pub(super) async fn redeem_token(
         let text = "is the wrong kind of token; workloads, peers and nodes each have their own";
         return Err(token_error(text));
     }
-    let command = CatalogCommand::RedeemToken { digest, region: None };
+    let command = match context.replica.state().level() >= REPEATED_JOIN_LEVEL {
+        true => CatalogCommand::RedeemTokenFor { digest, request },
+        false => CatalogCommand::RedeemToken { digest, region: None },
+    };
     match context.propose(command).await?.reply {
         CommandReply::Granted(grant) => Ok(grant),
         _ => Err(RegistryApiError::Unexpected),

@@ -60,7 +60,7 @@ impl NodeJoinHandler {
             self.verify_registry_pod(&request.secret, &node).await?
         } else {
             let digest = compute_secret_digest(&request.secret)?;
-            certificate::redeem_token(&self.0, digest, |grant| *grant == TokenGrant::Node).await?
+            certificate::redeem_token(&self.0, digest, &request, |grant| *grant == TokenGrant::Node).await?
         };
         let warrant = attest::approve_identity(AttestationProof::Token(&grant), &self.0.trust_domain)?;
         let CommandReply::Node(id) = self.0.propose(CatalogCommand::AllocateNode).await?.reply else {

@@ -4,7 +4,10 @@ use mesh::{
     identity::{KeyRequest, Svid},
     model::EndpointState,
 };
-use proto::registry::v1::{self as pb, agent_message, certificates_client::CertificatesClient};
+use proto::{
+    admin::v1::RevokeRequest,
+    registry::v1::{self as pb, agent_message, certificates_client::CertificatesClient},
+};
 use registry::catalog::{CatalogCommand, LeaseHolderId};
 use tonic::{Code, Status};
 
@@ -40,6 +43,49 @@ pub(super) async fn renew_certificate(
     Ok(key
         .complete(reply.chain.iter().map(|der| der.to_vec()).collect())
         .unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_join_takes_one_use_and_admits_no_other_key_or_workload() {
+    let region = TestRegistryRegion::start("").await;
+    let token = region.create_join_token("shop", "pay", 2).await;
+    let [first, second, third] = std::array::from_fn(|_| KeyRequest::generate().unwrap());
+    for (workload, key) in [
+        ("pay-1", &first),
+        ("pay-1", &first),
+        ("pay-2", &second),
+        ("pay-2", &second),
+    ] {
+        let svid = region.svid_for_key(&token, workload, key).await.unwrap();
+        assert_eq!(svid.name(), Some(workload));
+    }
+    for (workload, key) in [("pay-1", &third), ("pay-3", &first)] {
+        let refused = region.svid_for_key(&token, workload, key).await.map(drop).unwrap_err();
+        assert!(refused.message().contains("already used"), "{refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revocation_warns_of_a_token_only_while_it_has_uses() {
+    let region = TestRegistryRegion::start("").await;
+    let token = region.create_join_token("shop", "pay", 2).await;
+    for (workload, has_uses) in [("pay-1", true), ("pay-2", false)] {
+        let svid = region.svid_for_workload(&token, workload).await.unwrap();
+        let _agent = attach_workload(&region, &svid, workload).await.unwrap();
+        let request = RevokeRequest {
+            kind: "workload".to_owned(),
+            name: workload.to_owned(),
+            force: true,
+            ..RevokeRequest::default()
+        };
+        let reply = region.connect_as_operator().await.revoke(request).await.unwrap();
+        let notes = reply.into_inner().notes.concat();
+        assert_eq!(
+            notes.contains("a join token that is still valid"),
+            has_uses,
+            "{workload}: {notes}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -155,11 +155,15 @@ impl TestRegistryRegion {
 
     /// Like `svid`, for any workload. An empty ID simulates an old proxy.
     pub(crate) async fn svid_for_workload(&self, token: &str, workload: &str) -> Result<Svid, Status> {
+        self.svid_for_key(token, workload, &KeyRequest::generate().unwrap())
+            .await
+    }
+
+    pub(crate) async fn svid_for_key(&self, token: &str, workload: &str, key: &KeyRequest) -> Result<Svid, Status> {
         let bootstrap = JoinToken::decode(token, TokenKind::Workload)
             .unwrap()
             .bootstrap_trust()
             .unwrap();
-        let key = KeyRequest::generate().unwrap();
         let request = pb::IssueRequest {
             csr: key.der().to_vec().into(),
             join_token: token.into(),

@@ -381,7 +381,8 @@ fn list_known_names(state: &CatalogState, kind: RevocationKind) -> BTreeSet<Stri
 }
 
 fn list_token_accounts(state: &CatalogState) -> impl Iterator<Item = String> {
-    state.tokens().filter_map(|token| match &token.grant {
+    let unused = state.tokens().filter(|token| token.uses > 0);
+    unused.filter_map(|token| match &token.grant {
         TokenGrant::Workload {
             namespace,
             service_account,

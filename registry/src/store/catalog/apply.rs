@@ -199,6 +199,7 @@ impl BatchTransaction<'_> {
             CatalogCommand::RemoveTenant(id) => self.remove_local_tenant(id),
             CatalogCommand::PutToken(token) => self.put_token(token),
             CatalogCommand::RedeemToken { digest, region } => self.redeem_token(digest, region.as_ref()),
+            CatalogCommand::RedeemTokenFor { digest, request } => self.redeem_token_for(digest, request),
             CatalogCommand::ChangeRevocations(change) => self.change_revocations(change),
             CatalogCommand::PutPeer(record) => self.put_peer(record),
             CatalogCommand::RemovePeer(region) => self.remove_peer(region),

@@ -213,6 +213,12 @@ pub enum CatalogCommand {
         lessee: LeaseHolderId,
         epoch: u64,
     },
+    /// Like `RedeemToken`, but the same request gets the same grant again for a while, without another use.
+    RedeemTokenFor {
+        digest: TokenDigest,
+        /// SHA-256 of the whole request, with its secret and its key.
+        request: TokenDigest,
+    },
 }
 
 /// A change of revocations, or of what a later revocation must know. Operators are named by the ID that would revoke them.
@@ -273,7 +279,7 @@ pub struct TokenRecord {
     pub digest: TokenDigest,
     pub grant: TokenGrant,
     pub expires_at: Timestamp,
-    /// How many more times the token can be redeemed.
+    /// How many more times the token can be redeemed. 0 marks the receipt of a `RedeemTokenFor`.
     pub uses: u32,
 }
 

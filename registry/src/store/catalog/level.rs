@@ -70,6 +70,8 @@ pub(super) const FALLBACK_LEVEL: u32 = 13;
 pub(crate) const MANY_ROOTS_LEVEL: u32 = 13;
 /// Apply sets, whose inventories an older node would send to proxies.
 pub(crate) const APPLY_SETS_LEVEL: u32 = 13;
+/// Requests that redeem a token can be repeated.
+pub(crate) const REPEATED_JOIN_LEVEL: u32 = 13;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.
@@ -140,6 +142,7 @@ impl CatalogCommand {
             Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
             Self::ChangeHistory(_) => HISTORY_LEVEL,
             Self::HoldLease { .. } => HELD_LEASE_LEVEL,
+            Self::RedeemTokenFor { .. } => REPEATED_JOIN_LEVEL,
         }
     }
 

@@ -60,6 +60,7 @@ tags!(CatalogCommand {
     48 => PutOidcKeys { name, expected, jwks, error },
     49 => ChangeHistory(change),
     50 => HoldLease { lessee, epoch },
+    51 => RedeemTokenFor { digest, request },
 });
 
 tags!(HistoryChange {

@@ -113,6 +113,8 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         CatalogCommand::Import { set, .. } => set.base.is_some(),
         // Safe to retry: importing the same configuration objects again changes nothing.
         CatalogCommand::ImportObjects { .. } => true,
+        // Safe to retry: the first attempt leaves a receipt.
+        CatalogCommand::RedeemTokenFor { .. } => true,
         // Not safe to retry: a retry would consume another use of a join token, or fail because the first attempt
         // succeeded.
         CatalogCommand::RedeemToken { .. }

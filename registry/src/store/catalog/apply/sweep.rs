@@ -81,7 +81,7 @@ impl BatchTransaction<'_> {
         for id in collect_matching_keys(&self.state.overrides, |order| !order.is_active(at)) {
             self.set_override(&id, None);
         }
-        for digest in collect_matching_keys(&self.state.tokens, |token| token.expires_at <= at || token.uses == 0) {
+        for digest in collect_matching_keys(&self.state.tokens, |token| token.expires_at <= at) {
             self.set_token(&digest, None);
         }
         let unserved = collect_matching_keys(&self.state.definitions, |origins| {

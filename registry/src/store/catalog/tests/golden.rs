@@ -90,6 +90,7 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         SetWorkloadState => CatalogCommand::SetWorkloadState { workload: parse_id("pay-1"), epoch, state: EndpointState::Draining },
         SetGatewayState => CatalogCommand::SetGatewayState { gateway: parse_id("eu-gateway"), epoch, state: EndpointState::Maintenance },
         Lapse => CatalogCommand::Lapse { lessee: pay.clone(), epoch },
+        RedeemTokenFor => CatalogCommand::RedeemTokenFor { digest: [9; 32], request: [8; 32] },
         HoldLease => CatalogCommand::HoldLease { lessee: pay.clone(), epoch },
         Detach => CatalogCommand::Detach { lessee: LeaseHolderId::Gateway(parse_id("eu-gateway")), epoch },
         ReleaseUnverified => CatalogCommand::ReleaseUnverified,

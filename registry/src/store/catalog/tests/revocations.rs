@@ -6,7 +6,7 @@ use mesh::{
 };
 
 use crate::store::catalog::{
-    CatalogCommand, CatalogState, RevocationChange, SHARED_ADMIN_LEVEL, TokenGrant, TokenRecord,
+    CatalogCommand, CatalogState, CommandReply, RevocationChange, SHARED_ADMIN_LEVEL, TokenGrant, TokenRecord,
     testing::{TestCatalog, build_peer_record, build_workload_lease, parse_id},
 };
 
@@ -99,6 +99,27 @@ fn operator_takes_added_operators_and_unused_tokens_along() {
     world.apply(vec![revoke("operator/d", false).into(), CatalogCommand::Sweep]);
     assert_eq!(revoked_names(&world), ["a", "b", "c", "d"], "e has expired");
     assert!(world.state.operators.is_empty() && world.state.token_creators.is_empty());
+}
+
+#[test]
+fn receipt_of_a_token_ends_with_its_expiry_or_its_creator() {
+    let mut world = TestCatalog::new("eu");
+    let redeem = |digest: u8| CatalogCommand::RedeemTokenFor {
+        digest: [digest; 32],
+        request: [digest + 100; 32],
+    };
+    for (digest, by) in [(1, "a"), (2, "b")] {
+        world.apply(vec![record_token(digest, by).into(), put_token(digest), redeem(digest)]);
+    }
+    world.state = CatalogState::from_records(world.state.records()).unwrap();
+    world.apply(vec![CatalogCommand::Sweep, revoke("operator/a", false).into()]);
+    assert!(world.expect_rejection(redeem(1)).contains("already used"));
+    assert_eq!(world.apply_command(redeem(2)), CommandReply::Granted(TokenGrant::Node));
+
+    world.at = 5_000;
+    assert!(world.expect_rejection(redeem(2)).contains("already used"));
+    world.apply_command(CatalogCommand::Sweep);
+    assert!(world.state.tokens.is_empty() && world.state.token_creators.is_empty());
 }
 
 #[test]
