@@ -15,7 +15,8 @@ pub(crate) use sockets::inherit_socket;
 pub use sockets::{
     SharedListener, has_inherited_sockets, inherit_unix_listener, list_listeners, set_inherited_sockets,
 };
-pub(crate) use state::list_unmet_conditions;
 pub use state::{
-    RuntimeState, add_takeover_conditions, carry_state, export_state, forget_state, import_state, inherited_state,
+    RuntimeState, add_takeover_conditions, carry_state, export_state, flush_state, forget_state, import_state,
+    inherited_state,
 };
+pub(crate) use state::{add_flush, list_unmet_conditions};

@@ -10,7 +10,7 @@ use super::{WatchInterest, cache};
 use crate::{
     model::{RegionStatus, View},
     ops::{format_error_chain, retry_save},
-    runtime::{Shutdown, clock},
+    runtime::{Shutdown, clock, handover::HANDOVER},
 };
 
 /// Encoding a large view takes tens of milliseconds. Applying the change, in every proxy of the machine, comes first.
@@ -19,6 +19,8 @@ const WRITE_DELAY: Duration = Duration::from_millis(100);
 /// A catalog view waiting to be written to disk.
 #[derive(Clone)]
 pub(super) struct UnsavedCatalogView {
+    /// Counts from 1. The cursor would not do, because a new interest changes the view but not its revision.
+    pub(super) number: u64,
     pub(super) view: Arc<View>,
     /// The watch interest for which the catalog view is complete.
     pub(super) interest: Option<WatchInterest>,
@@ -27,12 +29,20 @@ pub(super) struct UnsavedCatalogView {
 }
 
 /// Writes the latest view at most once per `interval`, and once more on shutdown.
+///
+/// Reports the end of each write in `written`, even a failure, so that a full disk does not delay a hot restart.
 pub(super) async fn persist_views(
     path: PathBuf,
     interval: Duration,
     mut saves: watch::Receiver<Option<UnsavedCatalogView>>,
+    written: watch::Sender<u64>,
     stop: Shutdown,
 ) {
+    // Until the takeover, a delayed write of the old process could replace a newer view.
+    if HANDOVER.successor.is_triggered() && stop.run_until_triggered(HANDOVER.serving.triggered()).await.is_none() {
+        return;
+    }
+
     let mut delay = Duration::ZERO;
     loop {
         let stopping = tokio::select! {
@@ -44,7 +54,7 @@ pub(super) async fn persist_views(
         }
         // The sender is dropped on shutdown, but its last value must still be written.
         if !stopping || saves.has_changed().unwrap_or(true) {
-            let save = || write_view(path.clone(), saves.borrow_and_update().clone(), &stop);
+            let save = || write_view(path.clone(), saves.borrow_and_update().clone(), &written, &stop);
             retry_save("routing state", save).await;
         }
         if stopping {
@@ -56,13 +66,20 @@ pub(super) async fn persist_views(
 }
 
 /// Fails only if the write should be repeated. One that starts during shutdown is the last.
-async fn write_view(path: PathBuf, save: Option<UnsavedCatalogView>, stop: &Shutdown) -> io::Result<()> {
+async fn write_view(
+    path: PathBuf,
+    save: Option<UnsavedCatalogView>,
+    written: &watch::Sender<u64>,
+    stop: &Shutdown,
+) -> io::Result<()> {
     let Some(save) = save else { return Ok(()) };
-    let (now, is_last) = (clock::wall(), stop.is_triggered());
+    let (now, is_last, number) = (clock::wall(), stop.is_triggered(), save.number);
     let write = move || cache::write_view_file(&path, &save.view, save.interest.as_ref(), now, save.is_partial);
-    match tokio::task::spawn_blocking(write).await? {
+    let result = tokio::task::spawn_blocking(write).await?;
+    written.send_replace(number);
+    match result {
         Err(error) if is_last => warn!(error = %format_error_chain(&error), "routing state could not be saved"),
-        written => written.map_err(io::Error::other)?,
+        result => result.map_err(io::Error::other)?,
     }
     Ok(())
 }

@@ -137,9 +137,10 @@ impl Subscription {
         let (publisher, views) = ViewPublisher::new(view);
         let (interest, wanted) = watch::channel(config.interest.clone());
         let (saves, to_save) = watch::channel(None);
-        super::takeover::require_current_view(views.clone(), to_save.clone());
+        let written = watch::Sender::new(0);
+        super::takeover::require_current_view(views.clone(), to_save.clone(), written.subscribe());
         if let Some(path) = config.cache.clone() {
-            let keep = persist_views(path, config.cache_interval, to_save, tasks.shutdown().clone());
+            let keep = persist_views(path, config.cache_interval, to_save, written, tasks.shutdown().clone());
             tasks.spawn("view-cache", ExitPolicy::StopProcess, keep);
         }
         let saving = config.nodes.clone().retry_failed_saves();
@@ -465,7 +466,9 @@ impl SubscriptionTask {
         self.metrics.revision.set(view.cursor().revision.0 as f64);
         self.publisher.publish(view);
         if should_save {
+            let number = self.saves.borrow().as_ref().map_or(0, |last| last.number) + 1;
             self.saves.send_replace(Some(UnsavedCatalogView {
+                number,
                 view: self.publisher.current(),
                 interest: self.asked.satisfied_interest().cloned(),
                 is_partial: self.is_partial,

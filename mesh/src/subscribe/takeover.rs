@@ -9,7 +9,8 @@ use super::{LeaseAttachment, RegistryConnectivity, ViewReader, persist::UnsavedC
 use crate::{
     model::Cursor,
     runtime::handover::{
-        HANDOVER, TakeoverStatus, add_takeover_conditions, carry_state, inherited_state, list_unmet_conditions,
+        HANDOVER, TakeoverStatus, add_flush, add_takeover_conditions, carry_state, inherited_state,
+        list_unmet_conditions,
     },
 };
 
@@ -19,8 +20,19 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Longer than a leader election. A registry without a quorum never responds, and gets the registration later.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps a successor from serving by a view that lacks the old process's latest policies.
-pub(super) fn require_current_view(views: ViewReader, saves: watch::Receiver<Option<UnsavedCatalogView>>) {
+/// Keeps a successor from serving by a view that lacks the old process's latest policies. `written` is the number
+/// of the last view whose write has ended.
+pub(super) fn require_current_view(
+    views: ViewReader,
+    saves: watch::Receiver<Option<UnsavedCatalogView>>,
+    written: watch::Receiver<u64>,
+) {
+    let latest = saves.clone();
+    add_flush(move || {
+        let (due, mut written) = (latest.borrow().as_ref().map_or(0, |it| it.number), written.clone());
+        Box::pin(async move { drop(written.wait_for(|number| *number >= due).await) })
+    });
+
     let loaded = views.load().cursor();
     let last_change = move || saves.borrow().as_ref().map_or(loaded, |it| it.view.cursor());
     carry_state(CURSOR_KEY, last_change, drop);

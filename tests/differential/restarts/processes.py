@@ -24,15 +24,17 @@ def expect_failure(site: Site, daemon: Daemon, reason: str) -> None:
 def check_failures(site: Site) -> None:
     server, (_, entry) = site.start_server(), site.add_client()
     original, taken = server.config.read_text(), site.application.port
+    ledger = f'upstream = [{{listen = "127.0.0.1:{allocate_port()}", service = "ledger.shop", port = 80}}]'
     with Load(entry.list_calls("pay")):
         for change, reason in {
             "colour = 1": "colour",
             f'upstream = [{{listen = "127.0.0.1:{taken}", service = "pay.shop", port = 80}}]': "cannot listen",
-            f'service = [{{name = "bank", port = 80, app = "127.0.0.1:{taken}"}}]': "the registry refused",
+            f'{ledger}\nservice = [{{name = "bank", port = 80, app = "127.0.0.1:{taken}"}}]': "the registry refused",
         }.items():
             edit_config(server, change)
             expect_failure(site, server, reason)
             server.config.write_text(original)
+        assert b"ledger" not in (site.directory / server.name / "view").read_bytes(), "a refused process saved its view"
         for program, reason in {"/bin/false": "exit status: 1", "/nonexistent": "cannot run"}.items():
             site.install(Path(program))
             expect_failure(site, server, reason)

@@ -5,7 +5,6 @@ import json
 import select
 import signal
 import socket
-import time
 from functools import partial
 
 from differential.checks import eventually, expect
@@ -29,9 +28,6 @@ def check_reconfiguration(site: Site) -> None:
 
         site.kill(site.regions["eu"].registry)
         edit_config(client, f'upstream = [{{listen = "127.0.0.1:{added.port}", service = "pay.shop", port = 80}}]')
-        eventually("the view is saved", lambda: b"v2" in (site.directory / client.name / "view").read_bytes())
-        # The later change is saved up to half a second after that.
-        time.sleep(1)
         for daemon in (client, server, site.regions["eu"].gateway):
             site.hot_restart(daemon)
         stream = OpenStream(added)

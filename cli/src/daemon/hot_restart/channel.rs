@@ -29,6 +29,8 @@ pub(super) enum HandoverMessage {
     /// From the command to the supervisor, which responds with the new process's ID or an error.
     Restart,
     Restarted(Result<u32, String>),
+    /// To the old process, before the first `Share`: finish writing what the new one will read.
+    Flush,
     /// To the old process, with the channel of the new one: send it the sockets and the state.
     Share,
     /// Like `Share`, and stop serving.
@@ -115,7 +117,7 @@ mod tests {
     fn messages_keep_their_encoding() {
         let frozen = r#"["Restart",{"Restarted":{"Ok":7}},{"Restarted":{"Err":"a"}},"Share","Retire","Socket",
             {"State":{"a":true}},{"Status":"Starting"},{"Status":{"WaitingFor":"a"}},{"Status":"Ready"},
-            {"Status":{"Failed":"a"}},"Serving","Alone"]"#;
+            {"Status":{"Failed":"a"}},"Serving","Alone","Flush"]"#;
         let messages: Vec<HandoverMessage> = serde_json::from_str(frozen).unwrap();
         assert_eq!(
             serde_json::to_string(&messages).unwrap(),

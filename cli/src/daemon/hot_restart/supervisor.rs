@@ -128,6 +128,7 @@ impl<'a> WorkerSupervisor<'a> {
 
         let mut progress = "see the daemon's log".to_owned();
         let starting = async {
+            self.channel.send(HandoverMessage::Flush, None).await?;
             self.share_state(&channel).await?;
             while let Ok((HandoverMessage::Status(status), _)) = channel.receive().await {
                 match status {

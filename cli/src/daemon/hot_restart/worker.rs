@@ -93,6 +93,7 @@ pub(super) async fn follow_supervisor(mut channel: HandoverChannel) {
     while let Some(Ok(received)) = HANDOVER.drained.run_until_triggered(channel.receive()).await {
         match received {
             (HandoverMessage::Alone, _) => HANDOVER.alone.trigger(),
+            (HandoverMessage::Flush, _) => handover::flush_state().await,
             (request, Some(successor)) => {
                 if let Err(error) = send_handover(request, successor).await {
                     warn!(%error, "cannot pass the sockets to the new process");
