@@ -72,7 +72,7 @@ impl TestComponent {
         let ended = self
             .running
             .lock()
-            .as_mut()
+            .as_ref()
             .unwrap_or_else(|| panic!("{} was not started", self.name))
             .has_ended();
         if ended {

@@ -16,6 +16,7 @@ pub type DaemonFuture = LocalBoxFuture<'static, anyhow::Result<()>>;
 
 /// A handle to a daemon that runs on its own thread.
 pub struct DaemonHandle {
+    thread: thread::JoinHandle<()>,
     stop: Shutdown,
     kill_signal: Shutdown,
     started: Option<oneshot::Receiver<()>>,
@@ -54,8 +55,9 @@ impl DaemonHandle {
             // The test may have dropped the daemon's handle.
             let _ = ended_tx.send(outcome);
         };
-        thread::Builder::new().name(name.to_owned()).spawn(body).unwrap();
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(body).unwrap();
         Self {
+            thread,
             stop,
             kill_signal,
             started: Some(started),
@@ -82,10 +84,9 @@ impl DaemonHandle {
     }
 
     /// Whether the daemon has exited.
-    pub fn has_ended(&mut self) -> bool {
-        self.ended
-            .as_mut()
-            .is_none_or(|ended| !matches!(ended.try_recv(), Err(oneshot::error::TryRecvError::Empty)))
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.thread.is_finished()
     }
 
     /// Shuts the daemon down gracefully and waits for it.
