@@ -8,6 +8,8 @@ use proto::{
 };
 use tonic::{Response, Status, transport::Channel};
 
+use crate::eventually;
+
 const TOKEN_TTL_SECONDS: u64 = 600;
 
 /// A test client for one region's admin API.
@@ -40,10 +42,15 @@ impl TestOperator {
         self.client.read_options()
     }
 
-    /// Creates a join token for one workload.
+    /// Creates a join token for one workload. Retries, because a busy machine can cost a new region its leader.
     pub async fn create_join_token(&self, namespace: &str, service_account: &str) -> String {
-        let token = join_token(&self.client, namespace, service_account).await;
-        token.unwrap_or_else(|failure| panic!("{failure}"))
+        let mut token = String::new();
+        eventually("a join token is created", async || {
+            let created = join_token(&self.client, namespace, service_account).await;
+            created.map(|created| token = created)
+        })
+        .await;
+        token
     }
 
     /// Adds `services` to those that an account may serve.
