@@ -5,13 +5,12 @@
 use std::{net::SocketAddr, path::Path, time::Duration};
 
 use lab::{
-    LabRegion, LabSpec, LocalFederation, PortBlock, get,
+    LabGateway, LabRegion, LabSpec, LocalFederation, PortBlock, get,
     load::LoadGenerator,
     tally::{LoadStats, RequestRecorder},
 };
 use mesh::runtime::{Shutdown, TaskSupervisor, clock};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use tests::{TEST_TIMEOUT, eventually, find_isthmus_binary};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -37,6 +36,14 @@ fn assert_failure_rate_within(what: &str, figures: &LoadStats, lost_percent: f64
         figures.requests,
         figures.failure,
     );
+}
+
+async fn sum_counter(admin: SocketAddr, name: &str) -> u64 {
+    let (_, page) = tests::http::fetch_admin_page(admin, "/metrics").await.unwrap();
+    page.lines()
+        .filter(|line| line.starts_with(name))
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
+        .sum()
 }
 
 /// Calls `pay.shop` through its own proxy at a fixed rate until dropped.
@@ -68,13 +75,7 @@ impl SteadyClient {
 
     /// Returns how often the client's proxy has ejected an endpoint or a gateway.
     async fn count_ejections(&self) -> u64 {
-        let (_, page) = tests::http::fetch_admin_page(self.admin, "/metrics").await.unwrap();
-        let series = page
-            .lines()
-            .filter(|line| line.starts_with("isthmus_outbound_ejections_total"));
-        series
-            .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
-            .sum()
+        sum_counter(self.admin, "isthmus_outbound_ejections_total").await
     }
 
     /// Waits until the last second's statistics satisfy `is_expected`.
@@ -169,22 +170,26 @@ async fn stop_workloads(region: &mut LabRegion) {
     }
 }
 
+/// Goes by bytes, because a gateway may hold only idle connections, whose silence ejects nothing.
+async fn find_busiest_gateway(region: &LabRegion) -> &LabGateway {
+    let count_recent_bytes = async |gateway: &LabGateway| {
+        let before = sum_counter(gateway.admin, "isthmus_gateway_bytes_total").await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        sum_counter(gateway.admin, "isthmus_gateway_bytes_total").await - before
+    };
+    let [first, second] = &region.gateways[..] else {
+        panic!("the region has two gateways")
+    };
+    let bytes = tokio::join!(count_recent_bytes(first), count_recent_bytes(second));
+    if bytes.0 > bytes.1 { first } else { second }
+}
+
 async fn freeze_one_gateway(lab: &mut LocalFederation) {
     let caller = SteadyClient::start(lab, "acme", 100);
     caller
         .wait_for_stats("served by us", |figures| figures.share("us") > 99.0)
         .await;
-    let (_, page) = get(lab.callers[0].admin, "/outbound").await.unwrap();
-    let page: Value = serde_json::from_slice(&page).unwrap();
-    let gateways = page["gateways"].as_array().unwrap().iter();
-    let busiest = gateways
-        .filter(|row| row["cluster"] == "us")
-        .max_by_key(|row| row["connections"].as_u64())
-        .unwrap();
-    assert!(busiest["connections"].as_u64() > Some(0), "{page}");
-    let mut gateways = lab.regions[1].gateways.iter();
-    let gateway = gateways.find(|gateway| busiest["gateway"] == gateway.process.name);
-    let gateway = &gateway.unwrap().process;
+    let gateway = &find_busiest_gateway(&lab.regions[1]).await.process;
     let (ejections, stopped) = (caller.count_ejections().await, clock::now());
     gateway.pause().unwrap();
     let figures = caller.final_stats(stopped, PART_SILENT).await;
