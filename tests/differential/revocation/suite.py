@@ -46,12 +46,19 @@ def check_connections(site: Site) -> None:
         wait_until("applications keep only the unrelated streams", partial(has_one_connection_each, ports))
         assert str(web.inbound) not in site.run("endpoints web.shop --output json")
         site.run("revoke list", subject.split()[1], region="ap")
+        wait_for_event(site, subject, "revoked: stolen")
         site.run(f"revoke {subject} --undo", "valid again")
         for stream in streams:
             stream.reopen()
+        wait_for_event(site, subject, "no longer revoked")
     expect_open(unrelated)
-    site.run("events", "revoked: stolen", "no longer revoked")
     assert 'to="revoked: stolen"' in site.regions["eu"].registry.log.read_text()
+
+
+def wait_for_event(site: Site, subject: str, text: str) -> None:
+    """Events come from comparing the catalog once a second, so a change that is undone sooner has none."""
+    line = re.compile(f"{subject.replace(' ', '/')} +{text}")
+    wait_until(f"{subject} has the event {text!r}", lambda: bool(line.search(site.run("events"))))
 
 
 def has_one_connection_each(ports: list[int]) -> bool:
