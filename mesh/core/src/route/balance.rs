@@ -273,6 +273,28 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
         ranked.iter().find_map(|(_, tier)| tier.choose(key, usable))
     }
 
+    /// Picks an endpoint in an untried zone, if the last one tried is in the client's region. Never goes to a lower priority.
+    fn pick_in_other_zone(&self, tried: &[Arc<E>]) -> Option<&Arc<E>> {
+        let last = tried.last()?;
+        let has_last = |tier: &&RouteTier<E>| tier.endpoints.iter().any(|it| it.is_same_endpoint(last));
+        let priority = self.tiers.iter().find(has_last).filter(|tier| tier.is_local)?.priority;
+        let usable = |endpoint: &E| {
+            endpoint.is_up() && endpoint.is_in_region_of(last) && !tried.iter().any(|it| it.is_in_zone_of(endpoint))
+        };
+        self.tiers
+            .iter()
+            .filter(|tier| tier.priority <= priority && tier.diverted.is_none() && !tier.is_evacuated)
+            .find_map(|tier| tier.choose(None, usable))
+    }
+
+    /// Picks an endpoint in the first untried region, with the diverted ones last.
+    fn pick_in_other_region(&self, key: Option<u64>, tried: &[Arc<E>]) -> Option<&Arc<E>> {
+        let usable = |endpoint: &E| endpoint.is_up() && !tried.iter().any(|it| it.is_in_region_of(endpoint));
+        let mut tiers: Vec<_> = self.tiers.iter().filter(|tier| !tier.is_evacuated).collect();
+        tiers.sort_by_key(|tier| tier.diverted.is_some());
+        tiers.iter().find_map(|tier| tier.choose(key, usable))
+    }
+
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.
     /// For a retry, an endpoint counts as ejected if it has stalled or its tier is down.
     fn search_all_tiers(
@@ -288,8 +310,7 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
         let tiers = tiers.iter().map(|(_, tier)| *tier);
         for with_ejected in [false, true] {
             let usable = |endpoint: &E| {
-                let is_down = || endpoint.is_stalled() || endpoint.standing().is_tier_down;
-                let is_out = endpoint.is_ejected() || !tried.is_empty() && is_down();
+                let is_out = endpoint.is_ejected() || !tried.is_empty() && !endpoint.is_up();
                 (with_ejected || !is_out) && !was_tried(endpoint) && avoid.allows(endpoint, tried)
             };
             if let RetryEndpointExclusion::UnresponsiveSince(since) = avoid {

@@ -79,6 +79,7 @@ impl RetryState {
         self.sequence.record_failure(match error {
             AttemptError::Reset(_) => AttemptFailure::BrokenOff,
             AttemptError::ConnectionLost(_) if is_direct => AttemptFailure::BrokenOff,
+            AttemptError::ConnectionLost(_) | AttemptError::PerTryTimeout(_) => AttemptFailure::Lost,
             AttemptError::Refused(_) => AttemptFailure::Refused,
             AttemptError::Unprocessed(_) => AttemptFailure::Unprocessed,
             AttemptError::Unresponsive(_) => AttemptFailure::Unresponsive(began),

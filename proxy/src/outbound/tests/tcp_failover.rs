@@ -32,7 +32,7 @@ const EJECTED_ONCE: &str = "isthmus_outbound_ejections_total{reason=\"unreachabl
 const NEVER_EJECTED: &str = "isthmus_outbound_ejections_total{reason=\"unreachable\"} 0";
 
 /// Starts a client proxy, and returns it with its listener for `db.shop`.
-fn start_db_client(world: &mut ProxyTestMesh) -> (OutboundProxy, SocketAddr) {
+pub(super) fn start_db_client(world: &mut ProxyTestMesh) -> (OutboundProxy, SocketAddr) {
     start_db_client_with(world, ProxyTestMesh::outbound_config())
 }
 
@@ -50,7 +50,7 @@ fn start_db_client_with(world: &mut ProxyTestMesh, mut settings: OutboundConfig)
 }
 
 /// Adds an endpoint in `us`, which the client uses only if the one in `eu` fails.
-async fn add_remote_db(world: &mut ProxyTestMesh, application: TestApplication) -> TestWorkload {
+pub(super) async fn add_remote_db(world: &mut ProxyTestMesh, application: TestApplication) -> TestWorkload {
     let workload = world.start_workload("ep-us", "db.shop", "us", application);
     let gateway = world.start_gateway(vec![workload.endpoint.clone()]).await;
     world.add_gateway("gw-us", "us", gateway.address);
@@ -106,7 +106,7 @@ async fn read_rest(stream: &mut TcpStream) -> io::Result<String> {
     Ok(text)
 }
 
-async fn send_and_read(mut stream: TcpStream, text: &str) -> io::Result<String> {
+pub(super) async fn send_and_read(mut stream: TcpStream, text: &str) -> io::Result<String> {
     stream.write_all(text.as_bytes()).await?;
     stream.shutdown().await?;
     read_rest(&mut stream).await

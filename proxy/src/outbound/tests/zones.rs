@@ -1,4 +1,4 @@
-//! Tests that a busy zone shares its requests with the rest of its region.
+//! Tests that requests leave a zone that is busy, and a region whose zones are all down.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -9,10 +9,14 @@ use futures_util::future::join_all;
 use mesh::model::CatalogResource;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpSocket, TcpStream},
     sync::Semaphore,
 };
 
-use super::outcomes::{start_client, sum_counter};
+use super::{
+    outcomes::{add_endpoint, start_client, sum_counter},
+    tcp_failover::{add_remote_db, send_and_read, start_db_client},
+};
 use crate::testing::{ProxyTestMesh, build_locality, eventually, send_test_get};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,4 +50,56 @@ async fn request_that_would_wait_goes_to_another_zone_and_is_no_error() {
     assert!(idle.requests.load(Ordering::Relaxed) > 0);
     assert_eq!(sum_counter(&world, "isthmus_", "code=\"5xx\""), 0);
     world.tasks.shutdown().trigger();
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Down {
+    Proxy,
+    Application,
+}
+
+/// Adds two replicas in each zone of `eu`. They refuse connections while the returned socket is held.
+async fn add_dead_region(world: &mut ProxyTestMesh, service: &str, down: Down) -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let mut application = world.start_application("dead").await;
+    application.address = socket.local_addr().unwrap();
+    for (at, zone) in ["a", "a", "b", "b", "c", "c"].into_iter().enumerate() {
+        let workload = world.start_workload(&format!("ep-{at}"), service, "eu", application.clone());
+        let mut endpoint = workload.endpoint;
+        endpoint.locality = build_locality("eu", zone);
+        if matches!(down, Down::Proxy) {
+            endpoint.inbound_port = application.address.port();
+        }
+        *world.resources.last_mut().unwrap() = CatalogResource::from(endpoint);
+    }
+    socket
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_request_leaves_a_region_whose_zones_are_all_down() {
+    for down in [Down::Proxy, Down::Application] {
+        let mut world = ProxyTestMesh::new();
+        let _socket = add_dead_region(&mut world, "pay.shop", down).await;
+        let healthy = world.start_application("healthy").await;
+        add_endpoint(&mut world, "us", healthy).await;
+        let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+        let status = send_test_get(client.address(), "pay.shop", "/").await.status;
+        assert_eq!(status, 200, "{down:?}");
+        world.tasks.shutdown().trigger();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_connection_leaves_a_region_whose_zones_are_all_down() {
+    for down in [Down::Proxy, Down::Application] {
+        let mut world = ProxyTestMesh::new();
+        let _socket = add_dead_region(&mut world, "db.shop", down).await;
+        let healthy = world.start_uppercase_echo().await;
+        add_remote_db(&mut world, healthy).await;
+        let (_client, listener) = start_db_client(&mut world);
+        let response = send_and_read(TcpStream::connect(listener).await.unwrap(), "hello").await;
+        assert_eq!(response.ok().as_deref(), Some("HELLO"), "{down:?}");
+        world.tasks.shutdown().trigger();
+    }
 }

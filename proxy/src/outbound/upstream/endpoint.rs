@@ -31,12 +31,6 @@ pub(crate) struct RouteEndpoint {
     pub(crate) ejects_for_errors: bool,
 }
 
-impl RouteEndpoint {
-    pub(crate) fn is_in_zone_of(&self, other: &Self) -> bool {
-        self.upstream.endpoint.locality == other.upstream.endpoint.locality
-    }
-}
-
 impl BalancedEndpoint for RouteEndpoint {
     fn endpoint(&self) -> &Endpoint {
         &self.upstream.endpoint

@@ -23,6 +23,8 @@ pub enum AttemptFailure {
     Unresponsive(MonotonicTime),
     /// The application ended the stream or its connection, as it does when it crashes.
     BrokenOff,
+    /// The connection was lost, or the attempt timed out.
+    Lost,
     Other,
 }
 
@@ -42,6 +44,8 @@ pub struct AttemptSequence<E> {
     /// An endpoint may have processed the request.
     pub maybe_processed: bool,
     has_response: bool,
+    /// The last attempt found its endpoint down, so its zone or region may be down too.
+    was_down: bool,
 
     avoid: RetryEndpointExclusion,
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
@@ -73,6 +77,7 @@ impl<E> Default for AttemptSequence<E> {
             was_redirected: false,
             maybe_processed: false,
             has_response: false,
+            was_down: false,
 
             avoid: RetryEndpointExclusion::Nothing,
             stays_in_region: None,
@@ -106,6 +111,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         }
         self.maybe_processed |= !result.is_unprocessed();
         (self.has_response, self.may_resend) = (true, false);
+        self.was_down = result.is_unprocessed() && result.outcome() != AttemptOutcome::Shed;
         if result.reason == Some(Reason::ApplicationBrokeOff) {
             self.record_break();
         }
@@ -116,14 +122,16 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.resent += usize::from(self.may_resend);
         self.maybe_processed |= !matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Refused);
         self.was_shed = false;
+        self.was_down = matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Lost);
         match failure {
             AttemptFailure::Unresponsive(began) => self.avoid = RetryEndpointExclusion::UnresponsiveSince(began),
             AttemptFailure::BrokenOff => self.record_break(),
-            AttemptFailure::Refused | AttemptFailure::Unprocessed | AttemptFailure::Other => {}
+            AttemptFailure::Refused | AttemptFailure::Unprocessed | AttemptFailure::Lost | AttemptFailure::Other => {}
         }
     }
 
     fn record_break(&mut self) {
+        self.was_down = true;
         if let Some(last) = self.tried.last() {
             self.broken.get_or_insert_with(|| Arc::clone(last));
             self.crashed.push(Arc::clone(last));
@@ -196,6 +204,27 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.avoidance(balancer, first, preference)
     }
 
+    /// Picks an endpoint that is unlikely to have gone down with the last one: in another zone, or in another region for
+    /// the final attempt. Otherwise a region with several zones could use up all attempts when it is lost.
+    fn pick_after_outage(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
+        let first = Arc::clone(
+            self.tried
+                .first()
+                .filter(|_| self.was_down && self.attempts_left() > 0)?,
+        );
+        let avoid = self.retry_avoidance(balancer, &first);
+        let is_final_of_several = self.attempts_left() == 1 && self.max > 2;
+        if is_final_of_several
+            && avoid != RetryEndpointExclusion::OtherRegions
+            && let Some(other) = balancer.pick_in_other_region(self.key, &self.tried)
+        {
+            return Some(Arc::clone(other));
+        }
+        // A sticky session goes to the endpoint that will inherit it.
+        let other = balancer.pick_in_other_zone(&self.tried).filter(|_| self.key.is_none());
+        other.filter(|it| avoid.allows(it.as_ref(), &self.tried)).cloned()
+    }
+
     /// Picks the endpoint for the next attempt of a TCP connection.
     pub fn next_untried_endpoint(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
         let avoid = match self.tried.first().cloned() {
@@ -204,7 +233,8 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
             Some(first) => self.retry_avoidance(balancer, &first),
             None => RetryEndpointExclusion::Nothing,
         };
-        balancer.pick(self.key, &self.tried, avoid).cloned()
+        self.pick_after_outage(balancer)
+            .or_else(|| balancer.pick(self.key, &self.tried, avoid).cloned())
     }
 
     /// Picks the endpoint for the first attempt of a request.
@@ -268,6 +298,10 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
             return Some(Arc::clone(last));
         }
 
+        if let Some(other) = self.pick_after_outage(balancer) {
+            return Some(other);
+        }
+
         // A hedged request counts as an attempt, so more endpoints than the maximum may have been tried.
         let left = self.attempts_left();
         let avoid = self.retry_avoidance(balancer, first);
@@ -306,63 +340,4 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-    use crate::route::{
-        balance::testing::{SimulatedStats, build_balancer},
-        failover::fixture::TestMesh,
-        outcome::OutcomeController,
-    };
-
-    #[test]
-    fn replica_that_has_timed_out_gets_only_retests_even_if_no_other_is_drawn() {
-        let (plan, controller) = (TestMesh::new("eu-a-1 eu-a-2").plan(), OutcomeController::default());
-        let stats: [Arc<SimulatedStats>; 2] = Default::default();
-        let balancer = build_balancer(
-            &plan,
-            &controller,
-            &stats,
-            |id| usize::from(id.as_str() == "eu-a-2"),
-            || 0.0,
-        );
-        let pick = || {
-            balancer
-                .pick(None, &[], RetryEndpointExclusion::Nothing)
-                .unwrap()
-                .position
-        };
-        let hung = pick();
-        let load = &stats[hung].load;
-        load.record_abandoned(load.begin(), Duration::from_secs(1));
-        load.end();
-        assert_eq!((0..1_000).position(|_| pick() == hung), Some(300));
-    }
-
-    #[test]
-    fn refused_trial_is_taken_back_although_another_request_has_timed_out() {
-        let (plan, controller) = (TestMesh::new("eu-a us-a").plan(), OutcomeController::default());
-        let stats: [Arc<SimulatedStats>; 2] = Default::default();
-        let balancer = build_balancer(
-            &plan,
-            &controller,
-            &stats,
-            |id| usize::from(id.as_str() == "us-a"),
-            || 0.0,
-        );
-        let home = &stats[0].load;
-        home.record_abandoned(home.begin(), Duration::from_millis(300));
-
-        let mut sequence = AttemptSequence {
-            max: 3,
-            tried: balancer.tiers[1].endpoints.clone(),
-            ..AttemptSequence::default()
-        };
-        let result = RequestResult {
-            status: 404,
-            ..RequestResult::default()
-        };
-        assert!(sequence.take_back(&balancer, result, true));
-    }
-}
+mod tests;

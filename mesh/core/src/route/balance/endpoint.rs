@@ -16,8 +16,17 @@ pub trait BalancedEndpoint {
     fn is_stalled(&self) -> bool;
     fn has_responded_since(&self, time: MonotonicTime) -> bool;
 
+    /// Whether nothing suggests that a retry would fail there.
+    fn is_up(&self) -> bool {
+        !self.is_ejected() && !self.is_stalled() && !self.standing().is_tier_down
+    }
+
     fn is_same_endpoint(&self, other: &Self) -> bool {
         std::ptr::eq(self.load(), other.load())
+    }
+
+    fn is_in_zone_of(&self, other: &Self) -> bool {
+        self.endpoint().locality == other.endpoint().locality
     }
 
     fn is_in_region_of(&self, other: &Self) -> bool {

@@ -28,6 +28,8 @@ pub struct RouteTier<E> {
     /// The configured load balancing policy; `None` selects power of two choices.
     lb_policy: Option<LbPolicy>,
     pub(super) is_local: bool,
+    /// Tiers with a lower number are used first.
+    pub(super) priority: usize,
     /// It would get requests even if nearer tiers had all their endpoints, and without trials.
     pub(super) is_regular: bool,
     /// Set if outcomes have moved its traffic elsewhere, so that it gets only probes.
@@ -60,6 +62,7 @@ impl<E: BalancedEndpoint> RouteTier<E> {
             lb_policy: choice.and_then(|choice| LbPolicy::new(choice, &endpoints, random)),
             endpoints,
             is_local: !matches!(tier.key, TierKey::Peer(_)),
+            priority: tier.group.priority,
             is_regular: tier.session_share > 0.0,
             diverted: tier.steering.diverted,
             keep: tier.steering.keep,

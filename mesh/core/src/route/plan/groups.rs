@@ -14,7 +14,7 @@ const STAND_IN_PRIORITY: usize = usize::MAX / 2;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EndpointGroup {
     /// Groups with a lower number are used first.
-    pub(super) priority: usize,
+    pub(in crate::route) priority: usize,
     /// The index and weight of the locality pattern that the endpoints match.
     pattern: Option<(usize, u32)>,
 }

@@ -8,7 +8,7 @@ use mesh::{
     identity::Alpn,
     model::Protocol,
     route::{
-        balance::BalancedEndpoint,
+        balance::{AttemptFailure, BalancedEndpoint},
         eject::{FailureKind, MonotonicTime},
         outcome::RequestKind,
     },
@@ -196,6 +196,7 @@ impl<'a> TunnelConnector<'a> {
             }
             Err(error) => {
                 endpoint.metrics.count_failure();
+                self.attempts.sequence.record_failure(AttemptFailure::Unprocessed);
                 self.last_error = error.to_string();
                 None
             }
@@ -291,6 +292,7 @@ impl<'a> TunnelConnector<'a> {
                     if self.route.active.is_none() {
                         eject();
                     }
+                    self.attempts.sequence.record_failure(AttemptFailure::Unprocessed);
                     ("its application does not accept connections".to_owned(), true)
                 }
                 Ok(TunnelStatus::Busy) => ("too many connections from this client".to_owned(), true),
@@ -306,6 +308,7 @@ impl<'a> TunnelConnector<'a> {
                 }
                 Err(StatusError::Upstream(error)) => {
                     eject();
+                    self.attempts.sequence.record_failure(AttemptFailure::Unprocessed);
                     let is_unread = early.byte_count() == 0 || is_certificate_rejection(&error);
                     (format!("connection lost: {error}"), is_unread)
                 }

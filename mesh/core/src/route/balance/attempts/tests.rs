@@ -1,0 +1,210 @@
+//! Tests of the order in which a request tries endpoints.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::*;
+use crate::route::{
+    balance::testing::{SimulatedEndpoint, SimulatedStats, build_balancer},
+    failover::fixture::{TestMesh, peer_tier},
+    outcome::OutcomeController,
+};
+
+#[test]
+fn replica_that_has_timed_out_gets_only_retests_even_if_no_other_is_drawn() {
+    let (plan, controller) = (TestMesh::new("eu-a-1 eu-a-2").plan(), OutcomeController::default());
+    let stats: [Arc<SimulatedStats>; 2] = Default::default();
+    let balancer = build_balancer(
+        &plan,
+        &controller,
+        &stats,
+        |id| usize::from(id.as_str() == "eu-a-2"),
+        || 0.0,
+    );
+    let pick = || {
+        balancer
+            .pick(None, &[], RetryEndpointExclusion::Nothing)
+            .unwrap()
+            .position
+    };
+    let hung = pick();
+    let load = &stats[hung].load;
+    load.record_abandoned(load.begin(), Duration::from_secs(1));
+    load.end();
+    assert_eq!((0..1_000).position(|_| pick() == hung), Some(300));
+}
+
+#[test]
+fn refused_trial_is_taken_back_although_another_request_has_timed_out() {
+    let (plan, controller) = (TestMesh::new("eu-a us-a").plan(), OutcomeController::default());
+    let stats: [Arc<SimulatedStats>; 2] = Default::default();
+    let balancer = build_balancer(
+        &plan,
+        &controller,
+        &stats,
+        |id| usize::from(id.as_str() == "us-a"),
+        || 0.0,
+    );
+    let home = &stats[0].load;
+    home.record_abandoned(home.begin(), Duration::from_millis(300));
+
+    let mut sequence = AttemptSequence {
+        max: 3,
+        tried: balancer.tiers[1].endpoints.clone(),
+        ..AttemptSequence::default()
+    };
+    let result = RequestResult {
+        status: 404,
+        ..RequestResult::default()
+    };
+    assert!(sequence.take_back(&balancer, result, true));
+}
+
+type Sequence = AttemptSequence<SimulatedEndpoint>;
+
+const THREE_ZONES: &str = "eu-a-1 eu-a-2 eu-a-3 eu-b-1 eu-b-2 eu-c-1 us-a-1 us-a-2 ap-a-1";
+
+fn refusal(reason: Reason) -> RequestResult {
+    RequestResult {
+        status: 503,
+        grpc: None,
+        reason: Some(reason),
+    }
+}
+
+fn lose(sequence: &mut Sequence) {
+    sequence.record_failure(AttemptFailure::Lost);
+}
+
+fn three_attempts() -> Sequence {
+    Sequence {
+        max: 3,
+        ..Sequence::default()
+    }
+}
+
+/// Returns the zones of a request's attempts, from the endpoint `first` on. Those in its region end as `fail` records.
+fn zones_tried(mesh: &TestMesh, first: &str, mut sequence: Sequence, fail: impl Fn(&mut Sequence)) -> String {
+    let stats: Vec<Arc<SimulatedStats>> = mesh.endpoints.iter().map(|_| Arc::default()).collect();
+    let position = |id: &str| mesh.endpoints.iter().position(|it| it.id.as_str() == id).unwrap();
+    let (plan, controller) = (mesh.plan(), OutcomeController::default());
+    let balancer = build_balancer(&plan, &controller, &stats, |id| position(id.as_str()), || 0.0);
+    let mut next = balancer
+        .all_endpoints()
+        .find(|it| it.position == position(first))
+        .cloned();
+    let (dead, mut zones) = (&mesh.endpoints[position(first)].locality.region, Vec::new());
+    while let Some(endpoint) = next {
+        zones.push(endpoint.endpoint().locality.to_string());
+        if endpoint.endpoint().locality.region != *dead {
+            break;
+        }
+        sequence.tried.push(endpoint);
+        fail(&mut sequence);
+        next = sequence
+            .can_retry()
+            .then(|| sequence.next_endpoint(&balancer))
+            .flatten();
+    }
+    zones.join(" ")
+}
+
+#[test]
+fn request_tries_another_zone_and_then_another_region_however_its_endpoints_are_down() {
+    let failures: [fn(&mut Sequence); 5] = [
+        lose,
+        |it| it.record_failure(AttemptFailure::Unprocessed),
+        |it| it.record_response(refusal(Reason::ApplicationDown), || false),
+        |it| it.record_response(refusal(Reason::ApplicationClosing), || false),
+        |it| {
+            it.record_response(refusal(Reason::ApplicationBrokeOff), || false);
+            it.record_unread();
+        },
+    ];
+    let mesh = TestMesh::new(THREE_ZONES);
+    for (at, fail) in failures.into_iter().enumerate() {
+        for (first, expected) in [("eu-a-1", "eu/a eu/b us/a"), ("eu-b-1", "eu/b eu/a us/a")] {
+            assert_eq!(zones_tried(&mesh, first, three_attempts(), fail), expected, "{at}");
+        }
+    }
+}
+
+#[test]
+fn request_that_was_returned_leaves_a_region_that_then_goes_down() {
+    for was_redirected in [false, true] {
+        let sequence = Sequence {
+            offers_spillover: true,
+            was_redirected,
+            ..three_attempts()
+        };
+        let zones = zones_tried(&TestMesh::new(THREE_ZONES), "eu-a-1", sequence, |it| {
+            match it.tried.len() {
+                1 => it.record_response(refusal(Reason::OverCapacity), || true),
+                _ => it.record_failure(AttemptFailure::Unprocessed),
+            }
+        });
+        assert_eq!(zones, "eu/a eu/a eu/b us/a");
+    }
+}
+
+#[test]
+fn final_attempt_goes_to_a_diverted_region_last_and_not_to_an_evacuated_one() {
+    let mesh = || TestMesh::new(THREE_ZONES);
+    for (mesh, expected) in [
+        (mesh().divert(peer_tier("us"), 0.0), "eu/a eu/b ap/a"),
+        (mesh().drill("us", 100), "eu/a eu/b ap/a"),
+        (mesh().divert(peer_tier("us"), 0.0).drill("ap", 100), "eu/a eu/b us/a"),
+    ] {
+        assert_eq!(zones_tried(&mesh, "eu-a-1", three_attempts(), lose), expected);
+    }
+}
+
+#[test]
+fn request_that_must_stay_in_its_region_does() {
+    let mut sequence = three_attempts();
+    sequence.stay_in_region();
+    let zones = zones_tried(&TestMesh::new(THREE_ZONES), "eu-a-1", sequence, lose);
+    assert_eq!(zones, "eu/a eu/b eu/c");
+}
+
+#[test]
+fn only_retry_goes_to_another_zone() {
+    let sequence = Sequence {
+        max: 2,
+        ..Sequence::default()
+    };
+    assert_eq!(
+        zones_tried(&TestMesh::new(THREE_ZONES), "eu-a-1", sequence, lose),
+        "eu/a eu/b"
+    );
+}
+
+#[test]
+fn first_retry_keeps_its_zone_for_a_session_a_priority_or_an_error_of_the_application() {
+    let mesh = TestMesh::new(THREE_ZONES);
+    let session = Sequence {
+        key: Some(7),
+        ..three_attempts()
+    };
+    assert_eq!(zones_tried(&mesh, "eu-a-1", session, lose), "eu/a eu/a us/a");
+
+    let error = RequestResult {
+        status: 503,
+        ..RequestResult::default()
+    };
+    let zones = zones_tried(&mesh, "eu-a-1", three_attempts(), |it| {
+        it.record_response(error, || false)
+    });
+    assert_eq!(zones, "eu/a eu/a eu/b");
+
+    let mesh =
+        TestMesh::new("eu-a-v1 eu-a-v1-2 eu-b-v2 us-a-v2").locality_lb(&json!({"failoverPriority": ["version=v1"]}));
+    assert_eq!(zones_tried(&mesh, "eu-a-v1", three_attempts(), lose), "eu/a eu/a us/a");
+}
+
+#[test]
+fn trial_of_a_region_that_is_down_returns_at_once() {
+    let mesh = TestMesh::new("eu-a-1 us-a-1 us-b-1");
+    assert_eq!(zones_tried(&mesh, "us-a-1", three_attempts(), lose), "us/a eu/a");
+}
