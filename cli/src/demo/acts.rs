@@ -34,8 +34,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// How long a region may take to recover on a busy machine: startup, election, hold-down and ramp-up.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Limits on lost requests, failover time, convergence time and memory. The demo fails if one is exceeded.
-const LOST_WITH_A_REGION_MAX: u64 = 2;
+/// Limits on failover time, convergence time and memory. The demo fails if one is exceeded.
 const SHIFT_MAX: Duration = Duration::from_secs(3).saturating_mul(SLOWDOWN);
 const CONVERGENCE_P99_MAX_MS: f64 = 500.0;
 /// Multiplies the limits on time: an unoptimized build needs several times the CPU, and saturates a small machine.

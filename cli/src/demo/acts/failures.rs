@@ -6,7 +6,7 @@ use std::time::Duration;
 use lab::tally::LoadStats;
 use mesh::runtime::clock;
 
-use super::{LOST_WITH_A_REGION_MAX, SHIFT_MAX, ScenarioRunner};
+use super::{SHIFT_MAX, ScenarioRunner};
 use crate::{
     failure::CliResult,
     render::{format_duration, join_items},
@@ -72,9 +72,8 @@ pub(super) async fn kill_region(runner: &mut ScenarioRunner<'_>) -> CliResult {
     runner.sleep_scaled(12).await?;
     let until = runner.wait_for_pending_requests().await;
     let shift = runner.tally.failover_time(killed, until, &home);
-    let failed = runner.record_result("region-killed", killed..until, shift).failed;
-    let text = format!("region-killed: {failed} requests failed; the limit is {LOST_WITH_A_REGION_MAX}");
-    runner.check_guarantee(failed <= LOST_WITH_A_REGION_MAX, text);
+    let figures = runner.record_result("region-killed", killed..until, shift);
+    runner.require_no_failures("region-killed", &figures);
     let text = match shift.map(format_duration) {
         Some(shift) => format!("region-killed: callers noticed for {shift}; the limit is {SHIFT_MAX:?}"),
         None => "region-killed: no region took over".to_owned(),
