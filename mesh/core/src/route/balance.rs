@@ -274,12 +274,12 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
     }
 
     /// Picks an endpoint in an untried zone, if the last one tried is in the client's region. Never goes to a lower priority.
-    fn pick_in_other_zone(&self, tried: &[Arc<E>]) -> Option<&Arc<E>> {
+    fn pick_in_other_zone(&self, tried: &[Arc<E>], may_use: impl Fn(&E) -> bool) -> Option<&Arc<E>> {
         let last = tried.last()?;
         let has_last = |tier: &&RouteTier<E>| tier.endpoints.iter().any(|it| it.is_same_endpoint(last));
         let priority = self.tiers.iter().find(has_last).filter(|tier| tier.is_local)?.priority;
         let usable = |endpoint: &E| {
-            endpoint.is_up() && endpoint.is_in_region_of(last) && !tried.iter().any(|it| it.is_in_zone_of(endpoint))
+            endpoint.is_in_region_of(last) && !tried.iter().any(|it| it.is_in_zone_of(endpoint)) && may_use(endpoint)
         };
         self.tiers
             .iter()
@@ -287,11 +287,16 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
             .find_map(|tier| tier.choose(None, usable))
     }
 
-    /// Picks an endpoint in the first untried region, with the diverted ones last.
-    fn pick_in_other_region(&self, key: Option<u64>, tried: &[Arc<E>]) -> Option<&Arc<E>> {
-        let usable = |endpoint: &E| endpoint.is_up() && !tried.iter().any(|it| it.is_in_region_of(endpoint));
-        let mut tiers: Vec<_> = self.tiers.iter().filter(|tier| !tier.is_evacuated).collect();
-        tiers.sort_by_key(|tier| tier.diverted.is_some());
+    /// Picks an endpoint in the first untried region, with the evacuated and diverted ones last.
+    fn pick_in_other_region(
+        &self,
+        key: Option<u64>,
+        tried: &[Arc<E>],
+        may_use: impl Fn(&E) -> bool,
+    ) -> Option<&Arc<E>> {
+        let usable = |endpoint: &E| !tried.iter().any(|it| it.is_in_region_of(endpoint)) && may_use(endpoint);
+        let mut tiers: Vec<_> = self.tiers.iter().collect();
+        tiers.sort_by_key(|tier| (tier.diverted.is_some(), tier.is_evacuated));
         tiers.iter().find_map(|tier| tier.choose(key, usable))
     }
 

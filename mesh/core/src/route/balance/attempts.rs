@@ -207,22 +207,33 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     /// Picks an endpoint that is unlikely to have gone down with the last one: in another zone, or in another region for
     /// the final attempt. Otherwise a region with several zones could use up all attempts when it is lost.
     fn pick_after_outage(&mut self, balancer: &LoadBalancer<E>) -> Option<Arc<E>> {
-        let first = Arc::clone(
-            self.tried
-                .first()
-                .filter(|_| self.was_down && self.attempts_left() > 0)?,
-        );
+        // A single retry cannot try both, and goes to the next tier.
+        let has_retries = self.max > 2 && self.attempts_left() > 0;
+        let first = Arc::clone(self.tried.first().filter(|_| has_retries)?);
         let avoid = self.retry_avoidance(balancer, &first);
-        let is_final_of_several = self.attempts_left() == 1 && self.max > 2;
-        if is_final_of_several
-            && avoid != RetryEndpointExclusion::OtherRegions
-            && let Some(other) = balancer.pick_in_other_region(self.key, &self.tried)
+        let may_use = |it: &E| it.is_up() && avoid.allows(it, &self.tried) && !self.endangers_region(balancer, it);
+        if self.attempts_left() == 1
+            && (self.was_down || self.is_region_silent(balancer))
+            && let Some(other) = balancer.pick_in_other_region(self.key, &self.tried, may_use)
         {
             return Some(Arc::clone(other));
         }
         // A sticky session goes to the endpoint that will inherit it.
-        let other = balancer.pick_in_other_zone(&self.tried).filter(|_| self.key.is_none());
-        other.filter(|it| avoid.allows(it.as_ref(), &self.tried)).cloned()
+        let leaves_zone = self.was_down && self.key.is_none();
+        leaves_zone
+            .then(|| balancer.pick_in_other_zone(&self.tried, may_use))?
+            .cloned()
+    }
+
+    /// Whether an endpoint was unresponsive, and no untried one in the region of the last has responded meanwhile.
+    fn is_region_silent(&self, balancer: &LoadBalancer<E>) -> bool {
+        let (RetryEndpointExclusion::UnresponsiveSince(since), Some(last)) = (self.avoid, self.tried.last()) else {
+            return false;
+        };
+        let was_tried = |endpoint: &E| self.tried.iter().any(|it| it.is_same_endpoint(endpoint));
+        !balancer
+            .all_endpoints()
+            .any(|it| it.is_in_region_of(last) && it.has_responded_since(since) && !was_tried(it))
     }
 
     /// Picks the endpoint for the next attempt of a TCP connection.

@@ -149,12 +149,20 @@ fn request_that_was_returned_leaves_a_region_that_then_goes_down() {
 }
 
 #[test]
-fn final_attempt_goes_to_a_diverted_region_last_and_not_to_an_evacuated_one() {
+fn final_attempt_goes_to_an_evacuated_or_diverted_region_last() {
     let mesh = || TestMesh::new(THREE_ZONES);
     for (mesh, expected) in [
         (mesh().divert(peer_tier("us"), 0.0), "eu/a eu/b ap/a"),
         (mesh().drill("us", 100), "eu/a eu/b ap/a"),
-        (mesh().divert(peer_tier("us"), 0.0).drill("ap", 100), "eu/a eu/b us/a"),
+        (mesh().divert(peer_tier("us"), 0.0).drill("ap", 100), "eu/a eu/b ap/a"),
+        (
+            TestMesh::new("eu-a-1 eu-b-1 eu-c-1 us-a-1").drill("us", 10),
+            "eu/a eu/b us/a",
+        ),
+        (
+            TestMesh::new("eu-a-1 eu-b-1 eu-c-1 us-a-1").divert(peer_tier("us"), 0.0),
+            "eu/a eu/b us/a",
+        ),
     ] {
         assert_eq!(zones_tried(&mesh, "eu-a-1", three_attempts(), lose), expected);
     }
@@ -169,15 +177,35 @@ fn request_that_must_stay_in_its_region_does() {
 }
 
 #[test]
-fn only_retry_goes_to_another_zone() {
-    let sequence = Sequence {
-        max: 2,
-        ..Sequence::default()
-    };
-    assert_eq!(
-        zones_tried(&TestMesh::new(THREE_ZONES), "eu-a-1", sequence, lose),
-        "eu/a eu/b"
-    );
+fn only_retry_goes_to_the_next_tier() {
+    for (ids, first, expected) in [
+        (THREE_ZONES, "eu-a-1", "eu/a eu/b"),
+        ("eu-b-1 eu-c-1 us-a-1", "eu-b-1", "eu/b us/a"),
+    ] {
+        let sequence = Sequence {
+            max: 2,
+            ..Sequence::default()
+        };
+        assert_eq!(zones_tried(&TestMesh::new(ids), first, sequence, lose), expected);
+    }
+}
+
+#[test]
+fn request_leaves_a_frozen_region_whose_zones_are_separate_tiers() {
+    let zones = json!({"distribute": [{"from": "*", "to": {"eu/a": 40, "eu/b": 30, "eu/c": 20, "us": 10}}]});
+    let mesh = TestMesh::new("eu-a-1 eu-b-1 eu-c-1 us-a-1").locality_lb(&zones);
+    let freeze = |it: &mut Sequence| it.record_failure(AttemptFailure::Unresponsive(Duration::from_secs(1)));
+    assert_eq!(zones_tried(&mesh, "eu-a-1", three_attempts(), freeze), "eu/a eu/b us/a");
+}
+
+#[test]
+fn request_that_may_crash_replicas_goes_to_a_region_that_can_spare_one() {
+    let mesh = TestMesh::new("eu-a-1 eu-b-1 eu-c-1 us-a-1 ap-a-1 ap-a-2");
+    let zones = zones_tried(&mesh, "eu-a-1", three_attempts(), |it| match it.tried.len() {
+        1 => it.record_failure(AttemptFailure::BrokenOff),
+        _ => lose(it),
+    });
+    assert_eq!(zones, "eu/a eu/b ap/a");
 }
 
 #[test]
