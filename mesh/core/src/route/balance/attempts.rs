@@ -46,6 +46,8 @@ pub struct AttemptSequence<E> {
     has_response: bool,
     /// The last attempt found its endpoint down, so its zone or region may be down too.
     was_down: bool,
+    /// The last attempt got no response at all.
+    was_unresponsive: bool,
 
     avoid: RetryEndpointExclusion,
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
@@ -78,6 +80,7 @@ impl<E> Default for AttemptSequence<E> {
             maybe_processed: false,
             has_response: false,
             was_down: false,
+            was_unresponsive: false,
 
             avoid: RetryEndpointExclusion::Nothing,
             stays_in_region: None,
@@ -112,6 +115,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.maybe_processed |= !result.is_unprocessed();
         (self.has_response, self.may_resend) = (true, false);
         self.was_down = result.is_unprocessed() && result.outcome() != AttemptOutcome::Shed;
+        self.was_unresponsive = false;
         if result.reason == Some(Reason::ApplicationBrokeOff) {
             self.record_break();
         }
@@ -123,6 +127,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.maybe_processed |= !matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Refused);
         self.was_shed = false;
         self.was_down = matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Lost);
+        self.was_unresponsive = matches!(failure, AttemptFailure::Unresponsive(_));
         match failure {
             AttemptFailure::Unresponsive(began) => self.avoid = RetryEndpointExclusion::UnresponsiveSince(began),
             AttemptFailure::BrokenOff => self.record_break(),
@@ -213,7 +218,7 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         let avoid = self.retry_avoidance(balancer, &first);
         let may_use = |it: &E| it.is_up() && avoid.allows(it, &self.tried) && !self.endangers_region(balancer, it);
         if self.attempts_left() == 1
-            && (self.was_down || self.is_region_silent(balancer))
+            && self.may_be_in_lost_region(balancer)
             && let Some(other) = balancer.pick_in_other_region(self.key, &self.tried, may_use)
         {
             return Some(Arc::clone(other));
@@ -225,15 +230,25 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
             .cloned()
     }
 
-    /// Whether an endpoint was unresponsive, and no untried one in the region of the last has responded meanwhile.
-    fn is_region_silent(&self, balancer: &LoadBalancer<E>) -> bool {
-        let (RetryEndpointExclusion::UnresponsiveSince(since), Some(last)) = (self.avoid, self.tried.last()) else {
+    /// Whether the last attempt suggests that its whole region is down, and the usual order might stay there.
+    fn may_be_in_lost_region(&self, balancer: &LoadBalancer<E>) -> bool {
+        let (Some(first), Some(last)) = (self.tried.first(), self.tried.last()) else {
             return false;
         };
-        let was_tried = |endpoint: &E| self.tried.iter().any(|it| it.is_same_endpoint(endpoint));
-        !balancer
-            .all_endpoints()
-            .any(|it| it.is_in_region_of(last) && it.has_responded_since(since) && !was_tried(it))
+        // The request has moved to a peer. Its next tier may well be in the region that it came from.
+        if matches!(last.standing().tier, TierKey::Peer(_)) && !last.is_in_region_of(first) {
+            return false;
+        }
+        match self.avoid {
+            // An endpoint that has responded meanwhile is the better choice, wherever it is.
+            RetryEndpointExclusion::UnresponsiveSince(since) if self.was_unresponsive => {
+                let was_tried = |endpoint: &E| self.tried.iter().any(|it| it.is_same_endpoint(endpoint));
+                !balancer
+                    .all_endpoints()
+                    .any(|it| it.is_up() && it.has_responded_since(since) && !was_tried(it))
+            }
+            _ => self.was_down,
+        }
     }
 
     /// Picks the endpoint for the next attempt of a TCP connection.

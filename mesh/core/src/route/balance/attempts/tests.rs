@@ -84,12 +84,59 @@ fn three_attempts() -> Sequence {
     }
 }
 
+fn freeze(sequence: &mut Sequence) {
+    sequence.record_failure(AttemptFailure::Unresponsive(Duration::from_secs(1)));
+}
+
+fn respond_with_error(sequence: &mut Sequence) {
+    let error = RequestResult {
+        status: 503,
+        ..RequestResult::default()
+    };
+    sequence.record_response(error, || false);
+}
+
+fn find_position(mesh: &TestMesh, id: &str) -> usize {
+    mesh.endpoints.iter().position(|it| it.id.as_str() == id).unwrap()
+}
+
+/// The endpoints in `responding` have responded since any attempt froze.
+fn build_mesh_balancer(mesh: &TestMesh, responding: &[&str]) -> Arc<LoadBalancer<SimulatedEndpoint>> {
+    let stats: Vec<Arc<SimulatedStats>> = mesh.endpoints.iter().map(|_| Arc::default()).collect();
+    for id in responding {
+        *stats[find_position(mesh, id)].responded_at.lock() = Duration::from_secs(2);
+    }
+    let (plan, controller) = (mesh.plan(), OutcomeController::default());
+    build_balancer(
+        &plan,
+        &controller,
+        &stats,
+        |id| find_position(mesh, id.as_str()),
+        || 0.0,
+    )
+}
+
+/// An endpoint, and how the attempt there ends.
+type Attempt = (&'static str, fn(&mut Sequence));
+
+/// Returns the endpoint that follows two attempts.
+fn third_endpoint(mesh: &TestMesh, responding: &[&str], attempts: [Attempt; 2]) -> String {
+    let balancer = build_mesh_balancer(mesh, responding);
+    let mut sequence = Sequence {
+        offers_spillover: true,
+        ..three_attempts()
+    };
+    for (id, fail) in attempts {
+        let endpoint = balancer.all_endpoints().find(|it| it.endpoint().id.as_str() == id);
+        sequence.tried.push(Arc::clone(endpoint.unwrap()));
+        fail(&mut sequence);
+    }
+    sequence.next_endpoint(&balancer).unwrap().endpoint().id.to_string()
+}
+
 /// Returns the zones of a request's attempts, from the endpoint `first` on. Those in its region end as `fail` records.
 fn zones_tried(mesh: &TestMesh, first: &str, mut sequence: Sequence, fail: impl Fn(&mut Sequence)) -> String {
-    let stats: Vec<Arc<SimulatedStats>> = mesh.endpoints.iter().map(|_| Arc::default()).collect();
-    let position = |id: &str| mesh.endpoints.iter().position(|it| it.id.as_str() == id).unwrap();
-    let (plan, controller) = (mesh.plan(), OutcomeController::default());
-    let balancer = build_balancer(&plan, &controller, &stats, |id| position(id.as_str()), || 0.0);
+    let (balancer, position) = (build_mesh_balancer(mesh, &[]), |id| find_position(mesh, id));
     let mut next = balancer
         .all_endpoints()
         .find(|it| it.position == position(first))
@@ -194,7 +241,6 @@ fn only_retry_goes_to_the_next_tier() {
 fn request_leaves_a_frozen_region_whose_zones_are_separate_tiers() {
     let zones = json!({"distribute": [{"from": "*", "to": {"eu/a": 40, "eu/b": 30, "eu/c": 20, "us": 10}}]});
     let mesh = TestMesh::new("eu-a-1 eu-b-1 eu-c-1 us-a-1").locality_lb(&zones);
-    let freeze = |it: &mut Sequence| it.record_failure(AttemptFailure::Unresponsive(Duration::from_secs(1)));
     assert_eq!(zones_tried(&mesh, "eu-a-1", three_attempts(), freeze), "eu/a eu/b us/a");
 }
 
@@ -217,13 +263,7 @@ fn first_retry_keeps_its_zone_for_a_session_a_priority_or_an_error_of_the_applic
     };
     assert_eq!(zones_tried(&mesh, "eu-a-1", session, lose), "eu/a eu/a us/a");
 
-    let error = RequestResult {
-        status: 503,
-        ..RequestResult::default()
-    };
-    let zones = zones_tried(&mesh, "eu-a-1", three_attempts(), |it| {
-        it.record_response(error, || false)
-    });
+    let zones = zones_tried(&mesh, "eu-a-1", three_attempts(), respond_with_error);
     assert_eq!(zones, "eu/a eu/a eu/b");
 
     let mesh =
@@ -235,4 +275,53 @@ fn first_retry_keeps_its_zone_for_a_session_a_priority_or_an_error_of_the_applic
 fn trial_of_a_region_that_is_down_returns_at_once() {
     let mesh = TestMesh::new("eu-a-1 us-a-1 us-b-1");
     assert_eq!(zones_tried(&mesh, "us-a-1", three_attempts(), lose), "us/a eu/a");
+}
+
+#[test]
+fn region_that_has_just_responded_is_not_silent() {
+    let mesh = TestMesh::new("eu-a-1 eu-a-2 eu-b-1 us-a-1");
+    let attempts: [Attempt; 2] = [("eu-a-1", freeze), ("eu-a-2", respond_with_error)];
+    assert_eq!(third_endpoint(&mesh, &["eu-a-2"], attempts), "eu-b-1");
+}
+
+#[test]
+fn request_that_is_returned_after_a_freeze_skips_an_evacuated_region() {
+    let mesh = TestMesh::new("eu-a-1 eu-b-1 us-a-1 us-a-2 ap-a-1").drill("ap", 100);
+    let balancer = build_mesh_balancer(&mesh, &[]);
+    let mut sequence = Sequence {
+        offers_spillover: true,
+        ..three_attempts()
+    };
+    for _ in 0..2 {
+        let endpoint = sequence.next_endpoint(&balancer).unwrap();
+        sequence.tried.push(endpoint);
+        freeze(&mut sequence);
+    }
+    let full = sequence.next_endpoint(&balancer).unwrap();
+    assert_eq!(full.endpoint().locality.to_string(), "us/a");
+    sequence.tried.push(full);
+    sequence.record_response(refusal(Reason::OverCapacity), || true);
+    let next = sequence.next_endpoint(&balancer).unwrap();
+    assert_eq!(next.endpoint().locality.to_string(), "us/a");
+}
+
+#[test]
+fn final_attempt_after_a_freeze_prefers_an_endpoint_that_still_responds() {
+    let mesh = TestMesh::new("eu-a-1 eu-a-2 eu-b-1 us-a-1 ap-a-1");
+    let cases: [([Attempt; 2], &str); 2] = [
+        ([("eu-a-1", respond_with_error), ("us-a-1", freeze)], "eu-a-2"),
+        ([("eu-a-1", freeze), ("eu-b-1", freeze)], "ap-a-1"),
+    ];
+    for (attempts, responding) in cases {
+        assert_eq!(third_endpoint(&mesh, &[responding], attempts), responding);
+    }
+}
+
+#[test]
+fn request_that_finds_another_region_down_may_return_to_its_own() {
+    let mesh = TestMesh::new("eu-a-1 eu-b-1 us-a-1 ap-a-1");
+    for fail in [lose, freeze] {
+        let attempts: [Attempt; 2] = [("eu-a-1", respond_with_error), ("us-a-1", fail)];
+        assert_eq!(third_endpoint(&mesh, &[], attempts), "eu-b-1");
+    }
 }
