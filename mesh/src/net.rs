@@ -8,6 +8,7 @@ pub mod fetch;
 #[doc(hidden)]
 pub mod forward_proxy;
 pub mod grpc;
+pub mod hedged_dial;
 pub mod hello;
 pub mod http_client;
 pub mod keyed_counter;

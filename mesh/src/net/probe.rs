@@ -9,7 +9,7 @@ use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
-use super::{dial::DialError, resolver::dial_peer};
+use super::{dial::DialError, hedged_dial::dial_peer_hedged};
 #[doc(hidden)]
 pub use crate::compat::net_probe::*;
 use crate::{
@@ -83,7 +83,7 @@ pub async fn send_gateway_probe(
     request: &ProbeRequest,
     timeout: Duration,
 ) -> Result<GatewayHealth, ProbeError> {
-    let stream = dial_peer(address, timeout).await?;
+    let stream = dial_peer_hedged(address, timeout).await?;
     let failed = |source| ProbeError::Talk {
         address: address.to_owned(),
         source,

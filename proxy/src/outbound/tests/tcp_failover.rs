@@ -190,6 +190,34 @@ async fn dead_gateway_behind_a_load_balancer_costs_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn quick_refusals_do_not_hide_a_live_gateway() {
+    let refusing = tokio::net::TcpSocket::new_v4().unwrap();
+    refusing.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    // The order of the gateways is random.
+    for _ in 0..20 {
+        let mut world = ProxyTestMesh::new();
+        let mut replicas = Vec::new();
+        for id in ["ep-1", "ep-2"] {
+            let echo = world.start_uppercase_echo().await;
+            replicas.push(world.start_workload(id, "db.shop", "us", echo));
+        }
+        let endpoints = replicas.iter().map(|it| it.endpoint.clone()).collect();
+        let alive = world.start_gateway(endpoints).await;
+        world.add_gateway("gw-alive", "us", alive.address);
+        for number in 0..8 {
+            world.add_gateway(&format!("gw-{number}"), "us", refusing.local_addr().unwrap());
+        }
+
+        let mut settings = ProxyTestMesh::outbound_config();
+        settings.connect_timeout = TEST_TIMEOUT;
+        let (_client, listener) = start_db_client_with(&mut world, settings);
+        let stream = TcpStream::connect(listener).await.unwrap();
+        assert_eq!(send_and_read(stream, "commit").await.unwrap(), "COMMIT");
+        world.tasks.shutdown().trigger();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn gateway_that_closes_every_connection_gets_fewer_attempts() {
     let mut world = ProxyTestMesh::new();
     let echo = world.start_uppercase_echo().await;

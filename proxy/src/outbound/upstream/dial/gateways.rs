@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mesh::{
     identity::{Alpn, sni::MeshSni},
-    net::resolver::dial_peer,
+    net::{hedged_dial::dial_peer_hedged, resolver::dial_peer},
     ops::format_error_chain,
     route::{eject::FailureKind, pick},
+    runtime::clock,
 };
 
 use super::{HandshakeError, TrackedGateway, UpstreamDialer, UpstreamEndpoint, UpstreamTlsConnection};
@@ -41,6 +42,8 @@ impl UpstreamDialer {
         let mut rounds = ROUNDS.into_iter().take(count);
         let mut attempts = FuturesUnordered::new();
         let (mut tried, mut unreachable) = (Vec::new(), BTreeSet::new());
+        // A refusal may come from one dead gateway behind all addresses, so quick ones do not end the dial.
+        let patient_until = clock::now() + self.timeout / 4;
 
         let result = 'rounds: loop {
             for _ in 0..rounds.next().unwrap_or(0) {
@@ -53,7 +56,8 @@ impl UpstreamDialer {
                 let is_final = match &result {
                     Err(HandshakeError::GatewayUnreachable(_)) => {
                         unreachable.insert(at);
-                        upstream.has_others && unreachable.len() >= UNREACHABLE_MAX.min(gateways.len())
+                        let has_waited = clock::now() >= patient_until;
+                        upstream.has_others && has_waited && unreachable.len() >= UNREACHABLE_MAX.min(gateways.len())
                     }
                     Err(HandshakeError::TimedOut(..)) => upstream.has_others,
                     Err(HandshakeError::Closed(_)) => false,
@@ -88,11 +92,14 @@ impl UpstreamDialer {
         sni: &MeshSni,
         alpn: Alpn,
     ) -> Result<UpstreamTlsConnection, HandshakeError> {
-        let tcp = dial_peer(&gateway.gateway.address, self.timeout)
-            .await
-            .map_err(|error| {
-                HandshakeError::GatewayUnreachable(format!("{}: {}", gateway.gateway.id, format_error_chain(&error)))
-            })?;
+        // In a long outage, hedges would fill the connection tracking tables on the way.
+        let tcp = match gateway.stats.is_ejected() {
+            true => dial_peer(&gateway.gateway.address, self.timeout).await,
+            false => dial_peer_hedged(&gateway.gateway.address, self.timeout).await,
+        };
+        let tcp = tcp.map_err(|error| {
+            HandshakeError::GatewayUnreachable(format!("{}: {}", gateway.gateway.id, format_error_chain(&error)))
+        })?;
         self.tls_handshake(upstream, sni, alpn, tcp, Some(gateway)).await
     }
 }
