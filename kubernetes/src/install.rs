@@ -210,6 +210,18 @@ mod tests {
     }
 
     #[test]
+    fn rolling_update_spreads_new_pods_regardless_of_old_ones() {
+        let objects = render_test_install(ChartValues::highly_available(), &["egressGateway.enabled=true"]);
+        for part in ["controller", "gateway", "shared-proxy", "egress-gateway"] {
+            let pod = &objects[&format!("Deployment isthmus-{part}")]["spec"]["template"]["spec"];
+            let preferred = &pod["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"];
+            for rule in [&preferred[0]["podAffinityTerm"], &pod["topologySpreadConstraints"][0]] {
+                assert_eq!(rule["matchLabelKeys"], json!(["pod-template-hash"]), "{part}");
+            }
+        }
+    }
+
+    #[test]
     fn public_zone_that_the_registry_would_reject_is_refused() {
         let mut values = ChartValues::default();
         for assignment in [

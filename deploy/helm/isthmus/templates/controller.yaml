@@ -42,18 +42,21 @@ spec:
 {{- end }}
 {{- if .Values.ha }}
       # Preferred, not required: a rolling update starts the new pod next to the old ones.
+      # Only pods of the same revision count, or the old ones would push all new ones onto one node.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
+                matchLabelKeys: [pod-template-hash]
                 labelSelector:
                   matchLabels: {app.kubernetes.io/name: isthmus-controller}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels: {app.kubernetes.io/name: isthmus-controller}
 {{- end }}

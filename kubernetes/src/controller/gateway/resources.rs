@@ -164,8 +164,14 @@ impl<'a> GatewayResources<'a> {
         pod_metadata["labels"][inject::LABEL] = "disabled".into();
         let selector = json!({"matchLabels": {INGRESS_LABEL: self.name}});
         let spread = |key: &str| {
-            let when = "ScheduleAnyway";
-            json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": when, "labelSelector": selector})
+            json!({
+                "topologyKey": key,
+                "maxSkew": 1,
+                "whenUnsatisfiable": "ScheduleAnyway",
+                "labelSelector": selector,
+                // Pods that a rolling update is about to remove do not count.
+                "matchLabelKeys": ["pod-template-hash"],
+            })
         };
         let pod = json!({
             "serviceAccountName": self.name,
@@ -425,6 +431,8 @@ mod tests {
             assert!(arguments.contains(&format!(r#"--set=drain.delay="{delay}s""#).into()));
             assert_eq!(pod["terminationGracePeriodSeconds"], grace);
             assert_eq!(deployment["spec"]["minReadySeconds"], 5);
+            let spread = &pod["topologySpreadConstraints"][1];
+            assert_eq!(spread["matchLabelKeys"], json!(["pod-template-hash"]));
         }
     }
 }
