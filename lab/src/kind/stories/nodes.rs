@@ -34,7 +34,7 @@ pub(super) fn kill_node(story: &StoryRun<'_>) -> CliResult {
     })
 }
 
-/// Disturbs a worker that has a server and no client, while clients in its own cluster and in another call `orders`.
+/// Disturbs a worker that has a server, a gateway and no client, while clients in its own cluster and in another call `orders`.
 fn disturb_worker(story: &StoryRun<'_>, failed_max: u64, disturb: impl FnOnce(&str) -> CliResult) -> CliResult {
     let (there, callers) = (story.there(), [story.here(), story.there()]);
     if !there.read_settings()?.is_highly_available {
@@ -48,6 +48,7 @@ fn disturb_worker(story: &StoryRun<'_>, failed_max: u64, disturb: impl FnOnce(&s
     let mut workers = there.list_nodes()?.into_iter().skip(1);
     let node = workers.find(|node| has(node, "orders-") && !has(node, "web-"));
     let node = node.ok_or_else(|| CliError::failed(format!("no worker of {there} has orders without web")))?;
+    place_gateway_on(story, &node)?;
 
     let loads = callers
         .iter()
@@ -68,6 +69,27 @@ fn disturb_worker(story: &StoryRun<'_>, failed_max: u64, disturb: impl FnOnce(&s
         .isthmus("--timeout 30s export orders.shop --to all")
         .run()
         .map(drop)
+}
+
+/// Leaves one of the two gateways on `node`, wherever the scheduler has put them.
+fn place_gateway_on(story: &StoryRun<'_>, node: &str) -> CliResult {
+    let (there, system) = (story.there(), story.there().system());
+    system.wait_for_terminating_pods()?;
+    let pods = system.list_pods()?;
+    let gateways = pods.iter().filter(|pod| pod.name.starts_with("isthmus-gateway-"));
+    let (on_node, elsewhere): (Vec<_>, Vec<_>) = gateways.partition(|pod| pod.node == node);
+    let (moved, closed_nodes) = match (on_node.first(), elsewhere.first()) {
+        (None, Some(pod)) => (pod, format!("kubernetes.io/hostname!={node}")),
+        (Some(pod), None) => (pod, format!("kubernetes.io/hostname={node}")),
+        _ => return Ok(()),
+    };
+
+    let on_closed_nodes = |verb| there.kubectl(verb).arg("--selector").arg(&closed_nodes);
+    story.defer_command(on_closed_nodes("uncordon"));
+    on_closed_nodes("cordon").run()?;
+    system.kubectl("delete pod").arg(&moved.name).run()?;
+    system.wait_for_rollout("deployment/isthmus-gateway")?;
+    on_closed_nodes("uncordon").run().map(drop)
 }
 
 /// All nodes lose power, and the control plane starts last. The kubelets then start all pods at once, in any order.
