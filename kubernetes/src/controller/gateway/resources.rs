@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_and_stopping_pods_wait_for_the_load_balancer() {
+    fn rolling_update_waits_for_the_load_balancer_and_spreads_new_pods() {
         let mesh = InjectionConfig {
             region: "eu".into(),
             cluster: "eu".into(),
