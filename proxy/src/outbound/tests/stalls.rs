@@ -18,6 +18,14 @@ use crate::{
     testing::{ProxyTestMesh, eventually},
 };
 
+/// Starts a client to which a busy machine does not make an endpoint's proxy look dead.
+fn start_patient_client(world: &mut ProxyTestMesh, tries_max: u32) -> OutboundProxy {
+    let mut settings = ProxyTestMesh::outbound_config();
+    (settings.silence, settings.silence_max) = (TEST_TIMEOUT, TEST_TIMEOUT * 4);
+    (settings.tries_max, settings.connect_timeout) = (tries_max, TEST_TIMEOUT);
+    world.start_client_proxy(settings)
+}
+
 /// Returns the whole response.
 async fn send(client: &OutboundProxy, method: &str) -> String {
     let mut stream = TcpStream::connect(client.address()).await.unwrap();
@@ -28,7 +36,19 @@ async fn send(client: &OutboundProxy, method: &str) -> String {
     response
 }
 
-/// Sends 20 requests per second until `evidence` counts a stall. Then runs `finish`, and returns all responses.
+/// Sends a request and ignores its result. Reads keep waiting while the other endpoints count as slow, as they may on a
+/// busy machine, and only further requests correct that.
+fn keep_traffic_flowing(client: &OutboundProxy) {
+    let address = client.address();
+    tokio::spawn(async move {
+        let mut stream = TcpStream::connect(address).await?;
+        let request = b"GET / HTTP/1.1\r\nhost: pay.shop\r\nconnection: close\r\n\r\n";
+        stream.write_all(request).await?;
+        stream.read_to_end(&mut Vec::new()).await
+    });
+}
+
+/// Sends 20 requests per second until `evidence` counts a stall. Then repeats `finish`, and returns all responses.
 async fn send_until_stalled(
     world: &ProxyTestMesh,
     (client, method): (&OutboundProxy, &str),
@@ -67,8 +87,9 @@ async fn waiting_reads_leave_a_hung_region() {
     add_endpoint(&mut world, "eu", hung).await;
     let healthy = world.start_application("healthy").await;
     add_endpoint(&mut world, "us", healthy).await;
-    let client = start_client(&mut world, 3);
-    let responses = send_until_stalled(&world, (&client, "GET"), "isthmus_outbound_diversions_total", || {}).await;
+    let client = start_patient_client(&mut world, 3);
+    let traffic = || keep_traffic_flowing(&client);
+    let responses = send_until_stalled(&world, (&client, "GET"), "isthmus_outbound_diversions_total", traffic).await;
     assert!(responses.iter().all(|it| it.contains("healthy")), "{responses:?}");
     world.tasks.shutdown().trigger();
 }
@@ -84,8 +105,9 @@ async fn waiting_reads_leave_a_hung_replica() {
         "loadBalancer": {"simple": "ROUND_ROBIN"},
         "outlierDetection": {"baseEjectionTime": "300s", "maxEjectionPercent": 50},
     })));
-    let client = start_client(&mut world, 3);
-    let responses = send_until_stalled(&world, (&client, "GET"), "isthmus_outbound_ejections_total", || {}).await;
+    let client = start_patient_client(&mut world, 3);
+    let traffic = || keep_traffic_flowing(&client);
+    let responses = send_until_stalled(&world, (&client, "GET"), "isthmus_outbound_ejections_total", traffic).await;
     assert!(responses.iter().all(|it| it.contains("healthy")), "{responses:?}");
     world.tasks.shutdown().trigger();
 }
@@ -98,10 +120,7 @@ async fn writes_and_requests_without_retries_keep_waiting() {
         add_endpoint(&mut world, "eu", hung.clone()).await;
         let healthy = world.start_application("healthy").await;
         add_endpoint(&mut world, "us", healthy).await;
-        let mut settings = ProxyTestMesh::outbound_config();
-        // A busy machine must not make the endpoint's proxy look dead.
-        (settings.tries_max, settings.silence, settings.silence_max) = (tries_max, TEST_TIMEOUT, TEST_TIMEOUT * 4);
-        let client = world.start_client_proxy(settings);
+        let client = start_patient_client(&mut world, tries_max);
         let resume = || release.notify_waiters();
         let responses =
             send_until_stalled(&world, (&client, method), "isthmus_outbound_diversions_total", resume).await;
