@@ -3,6 +3,7 @@
 use std::{pin::pin, sync::atomic::Ordering, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use mesh::runtime::task_scope::spawn_in_current_scope;
 use test_support::TEST_TIMEOUT;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -40,7 +41,7 @@ async fn send(client: &OutboundProxy, method: &str) -> String {
 /// busy machine, and only further requests correct that.
 fn keep_traffic_flowing(client: &OutboundProxy) {
     let address = client.address();
-    tokio::spawn(async move {
+    spawn_in_current_scope(async move {
         let mut stream = TcpStream::connect(address).await?;
         let request = b"GET / HTTP/1.1\r\nhost: pay.shop\r\nconnection: close\r\n\r\n";
         stream.write_all(request).await?;
