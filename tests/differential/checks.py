@@ -6,6 +6,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import TypeVar
 
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Proxy, SetupError, fetch_page
@@ -43,12 +44,22 @@ def run_check(name: str, check: Callable[[T], None], fixture: T) -> bool:
     return True
 
 
+def print_log_ends(directory: Path) -> None:
+    """A rare failure may not recur with `--keep`."""
+    for log in sorted(directory.glob("*.log")):
+        lines = log.read_text(errors="replace").splitlines()[-20:]
+        print("\n".join([f"       {directory.name}/{log.name} ends with:", *lines]), flush=True)
+
+
 def run_checks(args: argparse.Namespace, groups: Groups[M], mesh_type: type[M]) -> int:
     checks = {name: check for group in groups.values() for name, check in group.items()}
 
     def run_in_own_mesh(name: str) -> bool:
         with mesh_type(args.isthmus, args.directory / name) as mesh:
-            return run_check(name, checks[name], mesh)
+            has_passed = run_check(name, checks[name], mesh)
+            if not has_passed:
+                print_log_ends(args.directory / name)
+            return has_passed
 
     with ThreadPoolExecutor(args.jobs) as pool:
         return int(not all(list(pool.map(run_in_own_mesh, select_checks(args.only or "default", groups)))))
