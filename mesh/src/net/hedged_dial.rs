@@ -30,7 +30,7 @@ async fn hedge<T, E, F: Future<Output = Result<T, E>>>(connect: impl Fn() -> F) 
         connect().await
     };
     let first_success = async {
-        // Most dials end here, before anything is allocated.
+        // Most dials end during this wait, so the hedges are created after it.
         sleep(HEDGE_INTERVAL).await;
         let delays = (0..HEDGE_PAIRS).flat_map(|pair| [HEDGE_INTERVAL * pair; 2]);
         let mut hedges: FuturesUnordered<_> = delays.map(connect_after).collect();
