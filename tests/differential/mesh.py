@@ -85,6 +85,9 @@ class Process(subprocess.Popen[bytes]):
     def __init__(self, log: Path, *command: object, **options: Any) -> None:
         require_tools(str(command[0]))
         self.log = log
+        # When the shell that started the run exits, the kernel resumes every stopped member of the run's process group.
+        if not options.get("start_new_session"):
+            options.setdefault("process_group", 0)
         with log.open("ab") as output:
             super().__init__(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
 
