@@ -1,9 +1,8 @@
 //! A component of a test region that can be started, stopped, killed and restarted with the same configuration and
 //! directory.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
-use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
 use mesh::runtime::Shutdown;
 use parking_lot::Mutex;
@@ -57,7 +56,7 @@ impl TestComponent {
     pub async fn wait_until_ready(&self) {
         let (address, path) = self.ready;
         eventually(&format!("{} is ready", self.name), async || {
-            self.assert_not_exited().await;
+            self.check_running().await?;
             match http::fetch_admin_page(address, path).await {
                 Ok((200, _)) => Ok(()),
                 Ok((status, body)) => Err(format!("{status} {body}")),
@@ -67,18 +66,25 @@ impl TestComponent {
         .await;
     }
 
-    /// Panics if the component has exited unexpectedly.
-    async fn assert_not_exited(&self) {
+    /// Panics if the component has exited, but starts it again if a port was in use. Unlike a killed process, a daemon
+    /// in this one can leave its sockets open for a moment: in its worker threads, or in a child that another test forks.
+    async fn check_running(&self) -> Result<(), String> {
         let ended = self
             .running
             .lock()
             .as_ref()
             .unwrap_or_else(|| panic!("{} was not started", self.name))
             .has_ended();
-        if ended {
-            let daemon = self.running.lock().take().unwrap();
-            let why = daemon.stop().await.context("it ended");
-            panic!("{} exited unexpectedly: {why:?}", self.name);
+        if !ended {
+            return Ok(());
+        }
+        let daemon = self.running.lock().take().unwrap();
+        match daemon.stop().await {
+            Err(error) if is_address_in_use(&error) => {
+                self.start_without_waiting();
+                Err(format!("{error:#}"))
+            }
+            why => panic!("{} exited unexpectedly: {why:?}", self.name),
         }
     }
 
@@ -104,5 +110,45 @@ impl TestComponent {
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.running.lock().is_some()
+    }
+}
+
+fn is_address_in_use(error: &anyhow::Error) -> bool {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    causes.any(|cause| cause.kind() == io::ErrorKind::AddrInUse)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use anyhow::Context;
+
+    use super::*;
+    use crate::ground::TestDirAndPorts;
+
+    #[tokio::test]
+    async fn a_component_starts_once_its_port_is_free() {
+        let ports = TestDirAndPorts::new();
+        let address = ports.allocate_port();
+        let held = TcpListener::bind(address).unwrap();
+        let component = TestComponent::new("listener".to_owned(), (address, "/"), move |stop| async move {
+            let listener = TcpListener::bind(address).context("cannot listen")?;
+            Ok(Box::pin(async move {
+                stop.triggered().await;
+                drop(listener);
+                Ok(())
+            }) as _)
+        });
+        component.start_without_waiting();
+        eventually("the first start fails", async || {
+            component.check_running().await.is_err()
+        })
+        .await;
+        drop(held);
+        eventually("it listens", async || {
+            component.check_running().await.is_ok() && TcpStream::connect(address).is_ok()
+        })
+        .await;
     }
 }
