@@ -7,16 +7,13 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Proxy, SetupError, fetch_page
 
-T = TypeVar("T")
-M = TypeVar("M", bound=Mesh)
-Groups = Mapping[str, Mapping[str, Callable[[M], None]]]
+type Groups[M: Mesh] = Mapping[str, Mapping[str, Callable[[M], None]]]
 
 
-def add_check_arguments(parser: argparse.ArgumentParser, groups: Groups[M], jobs: int = 4) -> None:
+def add_check_arguments[M: Mesh](parser: argparse.ArgumentParser, groups: Groups[M], jobs: int = 4) -> None:
     parser.add_argument("--jobs", type=int, default=jobs, help="checks that run at once (default: %(default)s)")
     describe_checks(parser, groups)
 
@@ -33,7 +30,7 @@ def select_checks(only: str, groups: Mapping[str, Iterable[str]]) -> list[str]:
     return names
 
 
-def run_check(name: str, check: Callable[[T], None], fixture: T) -> bool:
+def run_check[T](name: str, check: Callable[[T], None], fixture: T) -> bool:
     start = time.monotonic()
     try:
         check(fixture)
@@ -51,7 +48,7 @@ def print_log_ends(directory: Path) -> None:
         print("\n".join([f"       {directory.name}/{log.name} ends with:", *lines]), flush=True)
 
 
-def run_checks(args: argparse.Namespace, groups: Groups[M], mesh_type: type[M]) -> int:
+def run_checks[M: Mesh](args: argparse.Namespace, groups: Groups[M], mesh_type: type[M]) -> int:
     checks = {name: check for group in groups.values() for name, check in group.items()}
 
     def run_in_own_mesh(name: str) -> bool:

@@ -39,7 +39,7 @@ def curl(*arguments: str, user: int | None = None) -> str:
 
 
 class ApplicationHandler(BaseHTTPRequestHandler):
-    server: "Application"
+    server: Application
 
     def do_GET(self) -> None:
         body = b"orders 1\n" if self.path == "/metrics" else self.server.name.encode()

@@ -31,7 +31,7 @@ def build_name(common_name: str) -> x509.Name:
 class Authority:
     """A root, or an intermediate under `parent`. Its certificate is in `file`."""
 
-    def __init__(self, file: Path, parent: "Authority | None" = None) -> None:
+    def __init__(self, file: Path, parent: Authority | None = None) -> None:
         self.file = file
         self._name: x509.Name = build_name(f"Test root {file.stem}")
         self._key: ec.EllipticCurvePrivateKey = ec.generate_private_key(ec.SECP256R1())

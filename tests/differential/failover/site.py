@@ -17,7 +17,7 @@ Response = tuple[int, str]
 
 
 class ReplicaHandler(BaseHTTPRequestHandler):
-    server: "Replica"
+    server: Replica
 
     def do_GET(self) -> None:
         self.server.requests += 1

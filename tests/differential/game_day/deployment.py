@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from differential.checks import eventually
 from differential.edge.certificates import Authority
@@ -21,9 +21,6 @@ from differential.game_day.record import FORBIDDEN_FILE, Record
 from differential.game_day.systemd import Unit
 from differential.game_day.timeline import Timeline
 from differential.mesh import SetupError, format_toml, try_program
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 CREDENTIALS = f"{DISK}/registry/operator"
 
@@ -39,7 +36,7 @@ class Release:
         return try_program(self.isthmus, "help", name).returncode == 0
 
 
-def in_parallel(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def in_parallel[T, R](function: Callable[[T], R], items: Iterable[T]) -> list[R]:
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(function, items))
 

@@ -119,11 +119,11 @@ class Host:
     zone: str = "a"
 
     @property
-    def processes(self) -> list["Program"]:
+    def processes(self) -> list[Program]:
         return [Program(self.name, unit) for unit in self.role.units]
 
     @property
-    def daemon(self) -> "Program":
+    def daemon(self) -> Program:
         return Program(self.name, self.role.daemon)
 
 

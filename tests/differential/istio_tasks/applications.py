@@ -23,7 +23,7 @@ class Handler(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    server: "Application"
+    server: Application
 
     def handle(self) -> None:
         with contextlib.suppress(OSError):  # Checks provoke resets and failed handshakes.

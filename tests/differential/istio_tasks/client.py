@@ -42,7 +42,7 @@ class Request:
     def fetch_outcome(self) -> Outcome:
         try:
             response, _ = self.send()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return CLOSED
         return response.getheader("x-served-by", "") if response.status == 200 else response.status
 

@@ -84,10 +84,10 @@ class Namespace:
         account = build_path("ServiceAccount", name, "default")
         self.wait_until("the default service account exists", lambda: cluster.api.find(account))
 
-    def add_neighbor(self, suffix: str) -> "Namespace":
+    def add_neighbor(self, suffix: str) -> Namespace:
         return self.add_namespace(f"{self.name}-{suffix}")
 
-    def add_namespace(self, name: str) -> "Namespace":
+    def add_namespace(self, name: str) -> Namespace:
         return Namespace(self.cluster, name, self._differences, self.timeout)
 
     def wait_until(self, what: str, condition: Callable[[], object]) -> None:

@@ -4,14 +4,12 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Callable, Generator
-from typing import TypeVar
 
 from differential.no_mesh.recording import Connection, Message, Recording
 from differential.no_mesh.script import Direction, Header, Send, SendRequest, Step
 
-T = TypeVar("T")
 # Yields whenever it needs more bytes.
-Parser = Generator[None, None, T]
+type Parser[T] = Generator[None, None, T]
 
 # The request with which a client checks that its connection is still usable.
 PROBE_TARGET = b"/probe"

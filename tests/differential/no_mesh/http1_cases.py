@@ -84,7 +84,7 @@ class Builder:
         parts = [vocabulary.generate_body(self.random)] if is_single else vocabulary.generate_parts(self.random)
         return Draft(start, headers, self.random.choice(["length", "length", "chunked"]), parts)
 
-    def sibling(self, index: int = 0, has_bodies: bool = False) -> "Builder":
+    def sibling(self, index: int = 0, has_bodies: bool = False) -> Builder:
         return Builder(self.random, self.host, b"%s.%d" % (self.tag.partition(b".")[0], index), has_bodies)
 
     def send_request(self, body: bytes = b"") -> SendRequest:

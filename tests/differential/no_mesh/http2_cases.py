@@ -50,7 +50,7 @@ class Builder:
         self.request_trailers: list[Header] = []
         self.response_trailers: list[Header] = []
 
-    def sibling(self, index: int) -> "Builder":
+    def sibling(self, index: int) -> Builder:
         return Builder(self.random, self.number, self.host, index)
 
     def request(self) -> list[Step]:

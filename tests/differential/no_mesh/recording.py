@@ -21,7 +21,7 @@ class Message:
     status: int = 0
     reason: bytes = b""
     headers: list[Header] = field(default_factory=list)
-    interim: list["Message"] = field(default_factory=list)
+    interim: list[Message] = field(default_factory=list)
     body: bytearray = field(default_factory=bytearray)
     trailers: list[Header] = field(default_factory=list)
     # Syntax that a strict parser would refuse.

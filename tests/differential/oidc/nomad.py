@@ -49,7 +49,7 @@ ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forev
 
 
 class IssuerHandler(BaseHTTPRequestHandler):
-    server: "Issuer"
+    server: Issuer
 
     def do_GET(self) -> None:
         url, (kid, key) = self.server.url, self.server.signer

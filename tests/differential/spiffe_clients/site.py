@@ -35,7 +35,7 @@ def request_caller(connection: http.client.HTTPConnection) -> str:
         return body if response.status == 200 else str(response.status)
     except ssl.SSLCertVerificationError:
         raise
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return "refused"
 
 

@@ -46,7 +46,7 @@ class Response:
     headers: dict[str, list[str]]
     facts: dict[str, Any]
 
-    def expect_status(self, status: int) -> "Response":
+    def expect_status(self, status: int) -> Response:
         if self.status != status:
             detail = self.facts["errormsg"] or self.body[:300]
             raise AssertionError(f"{self.command}: expected status {status}, got {self.status}: {detail}")

@@ -3,7 +3,6 @@
 import contextlib
 import json
 from collections.abc import Iterator
-from typing import TypeVar
 
 from differential.distance.link import Link
 from differential.edge.chromium import Chromium, open_chromium
@@ -31,8 +30,6 @@ HOSTS = [SHOP, f"api.{SHOP}", FAR, f"api.{FAR}"]
 SECRET, BACKEND_NAMESPACE = "site", "backends"
 LISTENERS = ["http", "https"]
 ROUND_TRIP_SECONDS = 0.05
-
-AnyClient = TypeVar("AnyClient", bound=Client)
 
 
 def build_backend(service: str) -> Json:
@@ -135,6 +132,6 @@ class Deployment:
     def open_clients(self, ports: Ports) -> list[Client]:
         return [*self.open_pages(ports), *self.open_channels(ports), *self.open_curls(ports)]
 
-    def _close_later(self, client: AnyClient) -> AnyClient:
+    def _close_later[C: Client](self, client: C) -> C:
         self._check_resources.callback(client.close)
         return client

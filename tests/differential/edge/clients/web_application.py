@@ -17,7 +17,7 @@ from differential.servers import BackgroundServer, HttpHandler
 
 
 class WebHandler(HttpHandler):
-    server: "WebServer"
+    server: WebServer
 
     def respond(self) -> None:
         self.server.requests.append(f"{self.command} {self.path}")

@@ -2,12 +2,9 @@
 
 import random
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from differential.envoy.scenario import Json, Request
 from differential.envoy.topology import DOMAIN_SUFFIX, Workload
-
-T = TypeVar("T")
 
 METHODS = ("GET", "GET", "GET", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "HEAD")
 PLAIN_PATHS = (
@@ -24,11 +21,11 @@ class Choices(random.Random):
     def chance(self, probability: float) -> bool:
         return self.random() < probability
 
-    def some(self, items: Sequence[T], most: int = 2) -> list[T]:
+    def some[T](self, items: Sequence[T], most: int = 2) -> list[T]:
         """Between one and `most` distinct items."""
         return self.sample(items, self.randint(1, min(most, len(items))))
 
-    def several(self, make: Callable[[], T], most: int = 2) -> list[T]:
+    def several[T](self, make: Callable[[], T], most: int = 2) -> list[T]:
         return [make() for _ in range(self.randint(1, most))]
 
     def fields(self, **options: tuple[float, Callable[[], object]]) -> Json:

@@ -116,7 +116,7 @@ class Container:
                     time.sleep(seconds)
                 case _:
                     raise SetupError(f"the kubelet stand-in does not support the handler {handler}")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         return True
 
