@@ -23,7 +23,7 @@ jobs:
     # .ci/run installs its tools as root on Debian. Tests create network namespaces and loop devices.
     container:
       # Pinned, because each release of clippy has new lints.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev
     timeout-minutes: 90
     steps:
@@ -32,7 +32,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -46,7 +49,7 @@ jobs:
 
   rustdoc:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
@@ -65,7 +68,7 @@ jobs:
         with:
           persist-credentials: false
       - name: Build
-        run: cargo build --locked --package cli
+        run: rustup default 1.100 && cargo build --locked --package cli
       - name: Run commands that need no region
         run: |
           target/debug/isthmus version

@@ -62,7 +62,7 @@ jobs:
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
     # The same base as in the Dockerfile. Its glibc is older than the runner's, so the binary also runs on Debian 12.
-    container: rust:1.90-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 150
     permissions:
       contents: read

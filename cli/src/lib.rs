@@ -38,8 +38,11 @@ use daemon::launch;
 #[doc(hidden)]
 pub use crate::compat::root::*;
 
+// Linked only to turn on the features that the tests' dependencies turn on.
+#[cfg(feature = "testing")]
+use opentelemetry_proto as _;
+
 /// Parses the arguments and runs the command. Errors are printed to standard error.
-#[must_use]
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments = daemon::cni::expand_plugin_arguments(arguments.into_iter().collect());
     let matches = help::build_grouped_command().try_get_matches_from(arguments);

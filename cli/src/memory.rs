@@ -9,14 +9,11 @@ use std::{
     time::Duration,
 };
 
-use libmimalloc_sys::{mi_collect, mi_option_set, mi_option_t, mi_option_use_numa_nodes};
+use libmimalloc_sys::{mi_collect, mi_option_purge_delay, mi_option_set};
 use tokio::runtime::{Builder, Runtime};
 
 /// How often each thread releases its free memory.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(5);
-/// `mi_option_purge_delay`, which the bindings do not export. In mimalloc's header it precedes
-/// `mi_option_use_numa_nodes`.
-const PURGE_DELAY: mi_option_t = mi_option_use_numa_nodes - 1;
 /// How long an unused page is kept before it is purged. The default is one second.
 const PURGE_DELAY_MS: c_long = 10;
 
@@ -34,7 +31,7 @@ pub(crate) fn build_tokio_runtime(runtime: &mut Builder) -> io::Result<Runtime> 
     #[expect(unsafe_code, reason = "the allocator has no other interface")]
     // SAFETY: the function takes only two integers.
     unsafe {
-        mi_option_set(PURGE_DELAY, PURGE_DELAY_MS);
+        mi_option_set(mi_option_purge_delay, PURGE_DELAY_MS);
     }
     let runtime = runtime.on_thread_park(release_idle_memory).build()?;
     runtime.spawn(async {
@@ -56,21 +53,5 @@ pub(crate) fn release_idle_memory() {
     // SAFETY: the function takes no pointers, may be called at any time, and releases only memory that is already free.
     unsafe {
         mi_collect(true);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn purge_delay_option_index_is_correct() {
-        #[expect(unsafe_code, reason = "the allocator has no other interface")]
-        // SAFETY: the function takes only an integer.
-        let default_ms = unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) };
-        assert_eq!(
-            default_ms, 1000,
-            "the allocator's header has changed: look where the option is now"
-        );
     }
 }

@@ -3,7 +3,7 @@
 # For profile-guided optimization, as in published images, add: --build-arg PGO=true
 # This file also works without BuildKit, so it uses no cache mounts.
 
-FROM rust:1.90-bookworm AS build
+FROM rust:1.100-bookworm AS build
 # `isthmus capture` runs nft in Kubernetes pods. Copy nft and its libraries, except glibc, which the final image already has.
 RUN apt-get update && apt-get install --yes --no-install-recommends nftables python3 \
     && libraries=/out/usr/lib/$(gcc -print-multiarch) \

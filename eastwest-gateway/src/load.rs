@@ -74,7 +74,7 @@ impl OpenTunnelTracker {
         };
         let one_more = |tunnels| (tunnels < self.tunnels_max).then_some(tunnels + 1);
         load.tunnels
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, one_more)
             .map_err(|_| KeyLimitReached)?;
         load.metrics.active.increment(1.0);
         Ok(TunnelPermit { load, endpoint: None })

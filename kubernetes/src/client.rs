@@ -102,10 +102,9 @@ async fn load_context(context: Option<&str>) -> kube::Result<Client> {
 /// A parse error quotes the lines around it, which may hold a token or a key.
 fn remove_snippet(error: KubeconfigError) -> KubeconfigError {
     match error {
-        KubeconfigError::Parse(error) => KubeconfigError::Parse(match *error {
-            serde_saphyr::Error::WithSnippet { error, .. } => error,
-            error => Box::new(error),
-        }),
+        KubeconfigError::Parse(error) => {
+            KubeconfigError::Parse(Box::new(serde::de::Error::custom(error.without_snippet())))
+        }
         error => error,
     }
 }

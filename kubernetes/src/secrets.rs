@@ -32,7 +32,6 @@ impl ClusterSecrets {
 
     /// Yields the current version of a Secret and then each change; `None` while it does not exist. Yields nothing
     /// during an API server outage.
-    #[must_use]
     pub fn watch(&self, namespace: &str, name: &str) -> BoxStream<'static, Option<SecretData>> {
         let versions = watch_named_object(&self.client, &ApiResource::erase::<Secret>(&()), namespace, name);
         versions.map(|secret| secret.as_ref().map(decode_data)).boxed()
@@ -41,7 +40,6 @@ impl ClusterSecrets {
 
 /// Like [`ClusterSecrets::watch`], with a client of its own, so that a sidecar without Secrets needs none.
 #[doc(hidden)]
-#[must_use]
 pub fn connect_and_watch(namespace: &str, name: &str) -> BoxStream<'static, Option<SecretData>> {
     let (namespace, name) = (namespace.to_owned(), name.to_owned());
     let connect = async move {

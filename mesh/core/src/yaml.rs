@@ -148,17 +148,23 @@ fn parse_events(text: &str, start: TextPosition, builder: &mut DocumentBuilder<'
         let (event, span) = event.map_err(|error| convert_scan_error(&error, text, start))?;
         let at = start.offset(span.start.line(), span.start.col());
         match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                let data = scalar::resolve_scalar(&text, style, tag.as_deref());
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => {
+                let data = scalar::resolve_scalar(&value, style, tag.as_deref());
                 let data = data.map_err(|error| YamlError::syntax(at, &error))?;
-                builder.push_scalar(YamlNode { at, data }, anchor)?;
+                builder.push_scalar(YamlNode { at, data }, anchor_id)?;
             }
-            Event::SequenceStart(_, anchor, tag) | Event::MappingStart(_, anchor, tag) => {
-                builder.open_collection(at, anchor, tag.as_deref().and_then(LocalTag::read))?
+            Event::SequenceStart { anchor_id, tag, .. } | Event::MappingStart { anchor_id, tag, .. } => {
+                builder.open_collection(at, anchor_id, tag.as_deref().and_then(LocalTag::read))?
             }
-            Event::SequenceEnd => builder.close_list()?,
-            Event::MappingEnd => builder.close_map()?,
-            Event::Alias(anchor) => builder.push_alias(at, anchor)?,
+            Event::SequenceEnd { .. } => builder.close_list()?,
+            Event::MappingEnd { .. } => builder.close_map()?,
+            Event::Alias { anchor_id, .. } => builder.push_alias(at, anchor_id)?,
             _ => {}
         }
     }

@@ -50,7 +50,7 @@ impl Drop for DnsClientPermit<'_> {
 fn try_acquire_permit(count: &AtomicU32, max: u32) -> Option<DnsClientPermit<'_>> {
     let more = |held: u32| (held < max).then_some(held + 1);
     // Relaxed ordering suffices: the counter guards no other data.
-    count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
+    count.try_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
     Some(DnsClientPermit(count))
 }
 

@@ -110,7 +110,7 @@ impl DnsRecordSearch<'_> {
             DnsNameKind::Apex(zone) => self.apex_records(zone),
             DnsNameKind::Version if self.kind != RecordType::TXT => empty_lookup(SET),
             DnsNameKind::Version => {
-                let version = RData::TXT(TXT::new(vec![VERSION.to_owned()]));
+                let version = RData::TXT(TXT::try_from(VERSION.to_owned()).expect("the version is short"));
                 let record = Record::from_rdata(self.name.clone(), VERSION_TTL_SECONDS, version);
                 lookup_with_answers(SET, vec![record])
             }

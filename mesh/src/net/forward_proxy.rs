@@ -170,7 +170,7 @@ fn parse_proxy_url(url: &str) -> Option<Intercept> {
     }
 
     let url = format!("{scheme}://{}{address}", credentials.replace('@', "%40"));
-    let matcher = Matcher::builder().all(url.as_str()).build();
+    let matcher = Matcher::builder().all(url.as_str()).build_strict().ok()?;
     matcher.intercept(&Uri::from_static("https://any"))
 }
 

@@ -118,6 +118,12 @@ impl<T: ConfigValue> ConfigValue for BTreeMap<String, T> {
     }
 }
 
+impl ConfigValue for String {
+    fn read(value: &Value) -> Result<Self, String> {
+        expect_str(value, "a string").map(str::to_owned)
+    }
+}
+
 impl ConfigValue for crate::model::WorkloadId {
     fn read(value: &Value) -> Result<Self, String> {
         Self::for_machine(expect_str(value, "a string")?).map_err(|error| error.to_string())
@@ -136,7 +142,6 @@ macro_rules! text_setting {
 }
 
 text_setting!(
-    String,
     crate::model::RegionId,
     crate::model::ClusterId,
     crate::model::Zone,

@@ -89,7 +89,7 @@ mod tests {
     async fn batch_is_sent_on_delay_or_size_and_overflow_is_counted() {
         let (lost, stop, max_delay) = (Arc::new(AtomicU64::new(0)), Shutdown::default(), Duration::from_secs(5));
         let (spool, mut batch) = (
-            TelemetryBuffer::new(Counter::from_arc(Arc::clone(&lost))),
+            TelemetryBuffer::new(Counter::from_arc(lost.clone())),
             TelemetryBatch::default(),
         );
         for (added, taken, waited) in [(2, 2, max_delay), (4_000, 3_072, Duration::ZERO), (1, 1, max_delay)] {

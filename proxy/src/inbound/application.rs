@@ -305,7 +305,7 @@ mod tests {
         for is_closed_first in [false, true] {
             let connection = application.connect_http1().await.unwrap();
             let socket = connection.writer.get_ref().as_ref();
-            let accepted = Some(listener.accept().unwrap().0).filter(|_| !is_closed_first);
+            let accepted = (!is_closed_first).then_some(listener.accept().unwrap().0);
             socket.writable().await.unwrap();
             socket.try_write(b"GET").unwrap();
             if let Some(mut accepted) = accepted {

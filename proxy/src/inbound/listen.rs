@@ -227,7 +227,7 @@ async fn serve_admitted_connection(
             let mut caller = InboundHandler::new(local, Some(&service), &endpoint, origin, edge);
             caller.is_from_proxy = mux::MuxVersion::from_alpn(stream.get_ref().1.alpn_protocol()).is_some();
             let caller = Arc::new(caller);
-            let called = Some(&service).filter(|_| is_called_by_name(shared, &stream));
+            let called = is_called_by_name(shared, &stream).then_some(&service);
             if !called.is_some_and(|it| shared.service_gate.is_blocked(it)) {
                 log.discard();
             }

@@ -91,7 +91,7 @@ async fn export_batch(path: &str, statuses: &'static [u16], body: Vec<u8>, expec
         resource: OtlpAttributes::for_resource(),
         tasks: tasks.clone(),
     };
-    let spans = exporter.spawn(Counter::from_arc(Arc::clone(&lost)));
+    let spans = exporter.spawn(Counter::from_arc(lost.clone()));
     // All bytes come with the last record, so that the exporter takes one batch.
     (1..SPANS).for_each(|_| spans.add(|_| {}));
     spans.add(|bytes| bytes.extend(encoded));

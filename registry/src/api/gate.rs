@@ -184,7 +184,7 @@ impl AdmissionInterceptor {
     fn may_log(&self) -> bool {
         let (now, logged) = (clock::wall().0, &self.last_logged_ms);
         let claim = |last| (now.saturating_sub(last) >= LOG_INTERVAL_MS).then_some(now);
-        logged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
+        logged.try_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
     }
 }
 

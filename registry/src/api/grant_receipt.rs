@@ -39,7 +39,7 @@ pub(super) fn issue_receipt(state: &CatalogState, revision: Revision, account: &
     }
 
     let incarnation = state.incarnation();
-    let body = postcard::to_stdvec(&GrantReceipt {
+    let body = postcard::to_vec(&GrantReceipt {
         incarnation,
         revision,
         grant,

@@ -294,7 +294,7 @@ mod tests {
         assert!(parts.len() > 2);
         let last = parts.len() - 1;
         for (index, set) in parts.into_iter().enumerate() {
-            assert!(postcard::to_allocvec(&set).unwrap().len() < 128 * 1024);
+            assert!(postcard::to_vec(&set).unwrap().len() < 128 * 1024);
             assert_eq!(world.apply_command(import_command("us", set)), CommandReply::Done);
             let held = world.state.peer(&parse_region("us")).unwrap().held.unwrap();
             let expected = if index == last {

@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::store::codec::{append_encoded, read_frame, write_frame};
+use crate::store::codec::{append_encoded, decode, read_frame, write_frame};
 
 /// List values per chunk.
 const VALUES_PER_CHUNK: usize = 100;
@@ -38,7 +38,7 @@ pub(crate) fn read_chunked_list<T: DeserializeOwned>(from: &mut impl Read, mut e
 }
 
 pub(crate) fn read_chunk<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
-    postcard::from_bytes(&read_frame(from)?).map_err(io::Error::other)
+    decode(&read_frame(from)?).map_err(io::Error::other)
 }
 
 pub(crate) fn check_file_version(found: u8, known: u8) -> io::Result<()> {

@@ -1,56 +1,58 @@
-//! Postcard encoding into a `Vec`, and the `length, crc32, payload` frames used in files. Postcard's own `Vec` flavor
-//! copies byte by byte; this one copies slices, which matters because every write encodes the same data several times.
+//! Postcard encoding into a `Vec`, and the `length, crc32, payload` frames used in files.
 
-use std::io::{self, Read};
-
-use postcard::{
-    Result,
-    ser_flavors::{Flavor, Size},
-    serialize_with_flavor,
+use std::{
+    convert::Infallible,
+    io::{self, Read},
 };
-use serde::Serialize;
+
+use postcard::{DecodeError, DeserializerError, SerializerError, UnexpectedEnd};
+use serde::{Serialize, de::DeserializeOwned};
+use thiserror::Error;
 
 /// Initial buffer capacity, enough for most records.
 const CAPACITY: usize = 1024;
 /// Memory reserved for a frame before it is read. Longer frames grow as they are read, so a corrupt length allocates little.
 const FRAME_RESERVE_BYTES_MAX: usize = 4 << 20;
 
-struct AppendFlavor(Vec<u8>);
+/// Postcard's errors in words. Its own messages are the names of its variants, such as "Pop".
+#[derive(Debug, Error)]
+pub enum PostcardError {
+    #[error("the data ends too early")]
+    Truncated,
+    #[error("the data is invalid ({0})")]
+    Invalid(DeserializerError<UnexpectedEnd, Infallible>),
+    #[error("the value has no encoding")]
+    Unencodable(#[from] SerializerError<Infallible, Infallible>),
+}
 
-impl Flavor for AppendFlavor {
-    type Output = Vec<u8>;
-
-    #[inline]
-    fn try_extend(&mut self, data: &[u8]) -> Result<()> {
-        self.0.extend_from_slice(data);
-        Ok(())
+impl From<DeserializerError<UnexpectedEnd, Infallible>> for PostcardError {
+    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> Self {
+        match error {
+            DeserializerError::Decode(DecodeError::Pop(_)) => Self::Truncated,
+            error => Self::Invalid(error),
+        }
     }
+}
 
-    #[inline]
-    fn try_push(&mut self, data: u8) -> Result<()> {
-        self.0.push(data);
-        Ok(())
-    }
-
-    fn finalize(self) -> Result<Vec<u8>> {
-        Ok(self.0)
-    }
+/// Decodes the value at the start of `bytes`.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PostcardError> {
+    Ok(postcard::from_bytes(bytes)?)
 }
 
 /// Appends the encoded value to `out`.
-pub(crate) fn append_encoded<T: Serialize + ?Sized>(out: Vec<u8>, value: &T) -> Result<Vec<u8>> {
-    serialize_with_flavor(value, AppendFlavor(out))
+pub(crate) fn append_encoded<T: Serialize + ?Sized>(out: Vec<u8>, value: &T) -> Result<Vec<u8>, PostcardError> {
+    Ok(postcard::serialize_with_flavor(value, out)?)
 }
 
 /// Encodes a version byte followed by the value.
-pub(crate) fn encode_versioned<T: Serialize + ?Sized>(version: u8, value: &T) -> Result<Vec<u8>> {
+pub(crate) fn encode_versioned<T: Serialize + ?Sized>(version: u8, value: &T) -> Result<Vec<u8>, PostcardError> {
     let mut out = Vec::with_capacity(CAPACITY);
     out.push(version);
     append_encoded(out, value)
 }
 
-pub(crate) fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize> {
-    serialize_with_flavor(value, Size::default())
+pub(crate) fn encoded_len<T: Serialize + ?Sized>(value: &T) -> Result<usize, PostcardError> {
+    Ok(postcard::serialized_size(value)?)
 }
 
 /// Appends `payload` to `out` as a length-prefixed, checksummed frame.
@@ -76,4 +78,16 @@ pub(crate) fn read_frame(from: &mut impl Read) -> io::Result<Vec<u8>> {
         return Err(io::ErrorKind::InvalidData.into());
     }
     Ok(payload)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_say_whether_data_is_short_or_invalid() {
+        let describe = |bytes| decode::<String>(bytes).unwrap_err().to_string();
+        assert_eq!(describe(&[2, b'a']), "the data ends too early");
+        assert_eq!(describe(&[1, 0xff]), "the data is invalid (BadUtf8)");
+    }
 }

@@ -53,7 +53,6 @@ pub(super) async fn run_under_load(web: &TestSidecar, story: impl Future<Output 
 }
 
 /// Runs a command to completion and returns its exit code, standard output and standard error.
-#[expect(clippy::print_stdout, reason = "shown when the story fails")]
 pub(super) async fn run_command(region: &InProcessRegion, line: &str) -> (i32, String, String) {
     let mut command = tokio::process::Command::new(find_isthmus_binary());
     command.args(line.split(' ')).args(region.cli_flags(0));

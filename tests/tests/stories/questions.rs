@@ -19,7 +19,6 @@ fn run_region_cli(region: &InProcessRegion, command: &str) -> String {
 }
 
 /// Checks that the command prints a line containing all of `parts`.
-#[expect(clippy::print_stdout, reason = "shown when the story fails")]
 pub(super) fn check_output_line(region: &InProcessRegion, command: &str, parts: &[&str]) -> Result<(), String> {
     let text = run_region_cli(region, command);
     if !text.lines().any(|line| parts.iter().all(|part| line.contains(part))) {

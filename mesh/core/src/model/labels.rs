@@ -140,8 +140,8 @@ mod tests {
             let map: BTreeMap<String, String> = pairs.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
             let labels: Labels = pairs.iter().copied().collect();
             assert_eq!(BTreeMap::from(&labels), map);
-            let bytes = postcard::to_stdvec(&labels).unwrap();
-            assert_eq!(bytes, postcard::to_stdvec(&map).unwrap());
+            let bytes = postcard::to_vec(&labels).unwrap();
+            assert_eq!(bytes, postcard::to_vec(&map).unwrap());
             assert_eq!(postcard::from_bytes::<Labels>(&bytes).unwrap(), labels);
             let text = serde_json::to_string(&labels).unwrap();
             assert_eq!(text, serde_json::to_string(&map).unwrap());

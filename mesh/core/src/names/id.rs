@@ -145,49 +145,63 @@ macro_rules! label {
 
 label!(
     /// Identifies a region, which has one replicated registry and, by default, one trust domain.
-    RegionId, "region"
+    RegionId,
+    "region"
 );
 label!(
     /// A cluster: one network, inside which endpoints reach each other directly. A region has one or more.
-    ClusterId, "cluster"
+    ClusterId,
+    "cluster"
 );
 label!(
     /// A failure domain inside a region.
     ///
     /// Parses from any value of a Kubernetes label. Releases before 0.5.0 decode only RFC 1123 labels, so any other
     /// value becomes one, with a hash that keeps `A_1` and `a.1` apart. Parsing the result again does not change it.
-    Zone, "zone", check_label_value, convert_to_label
+    Zone,
+    "zone",
+    check_label_value,
+    convert_to_label
 );
 label!(
     /// A namespace, the unit that a tenant owns.
-    Namespace, "namespace"
+    Namespace,
+    "namespace"
 );
 label!(
     /// The account that a workload runs as. Together with the namespace, it forms the workload's identity.
     ///
     /// As in Kubernetes: 1 to 253 lower-case letters, digits, and inner hyphens and dots.
-    ServiceAccount, "service account", check_subdomain, Into::into
+    ServiceAccount,
+    "service account",
+    check_subdomain,
+    Into::into
 );
 label!(
     /// A tenant, which owns namespaces and has a quota.
-    TenantId, "tenant"
+    TenantId,
+    "tenant"
 );
 label!(
     /// Identifies an endpoint (one instance of a service) across the mesh. Short enough for the subset label of an
     /// Istio-style SNI name.
-    EndpointId, "endpoint id"
+    EndpointId,
+    "endpoint id"
 );
 label!(
     /// One east-west gateway process, unique in the mesh.
-    GatewayId, "gateway id"
+    GatewayId,
+    "gateway id"
 );
 label!(
     /// One workload (a proxy and its application). Stable across agent restarts.
-    WorkloadId, "workload id"
+    WorkloadId,
+    "workload id"
 );
 label!(
     /// Identifies the traffic override of one failover drill.
-    OverrideId, "drill id"
+    OverrideId,
+    "drill id"
 );
 
 impl Zone {

@@ -86,8 +86,8 @@ mod tests {
         let name: ServiceName = "pay.shop".parse().unwrap();
         assert_eq!(serde_json::to_string(&name).unwrap(), "\"pay.shop\"");
         assert_eq!(serde_json::from_str::<ServiceName>("\"pay.shop\"").unwrap(), name);
-        let bytes = postcard::to_stdvec(&name).unwrap();
-        assert_eq!(bytes, postcard::to_stdvec("pay.shop").unwrap());
+        let bytes = postcard::to_vec(&name).unwrap();
+        assert_eq!(bytes, postcard::to_vec("pay.shop").unwrap());
         assert_eq!(postcard::from_bytes::<ServiceName>(&bytes).unwrap(), name);
         let error = serde_json::from_str::<ServiceName>("\"pay\"").unwrap_err();
         assert!(error.to_string().contains("has no namespace"), "{error}");

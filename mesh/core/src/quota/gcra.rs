@@ -71,7 +71,7 @@ impl GcraLimiter {
         let ahead = |paid_at: u64| paid_at.saturating_sub(now);
         let charge = |paid_at| (ahead(paid_at) <= tolerance).then(|| paid_at.max(now).saturating_add(interval));
         // `Relaxed` suffices: no other memory is published through this value.
-        match self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge) {
+        match self.paid_at.try_update(Ordering::Relaxed, Ordering::Relaxed, charge) {
             Ok(_) => Ok(()),
             Err(paid_at) => Err(Duration::from_nanos(ahead(paid_at) - tolerance)),
         }
@@ -101,7 +101,7 @@ impl GcraLimiter {
         let interval = self.interval.load(Ordering::Relaxed);
         let less = |paid_at: u64| Some(paid_at.saturating_sub(interval));
         // The closure always gives a value, so the update cannot fail.
-        let _ = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        let _ = self.paid_at.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
     /// Changes the rate and burst without granting a fresh burst: used capacity carries over, up to the new burst, and
@@ -123,7 +123,7 @@ impl GcraLimiter {
             Some(now.saturating_add(u64::try_from(debt).map_or(most, |debt| debt.min(most))))
         };
         // The closure always gives a value, so the update cannot fail.
-        let _ = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, scaled);
+        let _ = self.paid_at.try_update(Ordering::Relaxed, Ordering::Relaxed, scaled);
     }
 }
 

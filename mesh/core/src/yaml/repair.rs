@@ -52,8 +52,8 @@ fn scan_for_error(text: &str, tab_lines: &[usize]) -> Option<Result<(), ScanErro
             return None;
         }
         match event {
-            Event::SequenceStart(style, ..) | Event::MappingStart(style, ..) => open.push(style),
-            Event::SequenceEnd | Event::MappingEnd => open.truncate(open.len().saturating_sub(1)),
+            Event::SequenceStart { style, .. } | Event::MappingStart { style, .. } => open.push(style),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => open.truncate(open.len().saturating_sub(1)),
             _ => {}
         }
     }

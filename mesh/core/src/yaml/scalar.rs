@@ -13,7 +13,7 @@ use super::document::{LocalTag, YamlData};
 pub(super) fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlData, String> {
     let Some(tag) = tag else {
         return match style {
-            ScalarStyle::Plain => resolve_plain_scalar(text),
+            ScalarStyle::Plain { .. } => resolve_plain_scalar(text),
             _ => Ok(YamlData::Text(text.into())),
         };
     };

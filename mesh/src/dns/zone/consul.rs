@@ -129,9 +129,10 @@ impl DnsRecordSearch<'_> {
             if self.kind == RecordType::TXT {
                 let texts = instance
                     .node_meta()
-                    .map(|(key, value)| TXT::new(vec![format!("{key}={value}")]));
+                    .into_iter()
+                    .filter_map(|(key, value)| TXT::try_from(format!("{key}={value}")).ok());
                 let records = texts.map(|text| Record::from_rdata(self.name.clone(), 0, RData::TXT(text)));
-                return lookup_with_answers(ZONE, records.to_vec());
+                return lookup_with_answers(ZONE, records.collect());
             }
             let endpoint = &instance.endpoint;
             let address = endpoint.fronted_address().unwrap_or(endpoint.address);

@@ -127,7 +127,7 @@ impl BoundedCounter {
 
     fn try_acquire_below(&self, max: u32) -> Option<BoundedCounterGuard<'_>> {
         let next = |now: u32| (now < max).then(|| now + 1);
-        let entered = self.current.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let entered = self.current.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         entered.ok().map(|_| BoundedCounterGuard(&self.current))
     }
 }

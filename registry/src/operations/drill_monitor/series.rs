@@ -71,11 +71,11 @@ impl DrillSeries {
     pub(super) fn add_requests(&mut self, period_ms: &Range<u64>, counts: &CalleeCounts) {
         let end = period_ms.end.max(period_ms.start + 1);
         let (last, interval) = (self.extend_to(end - 1), self.interval_ms());
-        for position in (period_ms.start / interval) as usize..=last {
+        let first = (period_ms.start / interval) as usize;
+        for (position, sample) in self.samples[..=last].iter_mut().enumerate().skip(first) {
             let from = position as u64 * interval;
             let overlap = end.min(from + interval).saturating_sub(period_ms.start.max(from));
             let rate = overlap as f64 / (end - period_ms.start) as f64 * 1e3 / interval as f64;
-            let sample = &mut self.samples[position];
             for (callee, stats) in counts {
                 add_rate(sample, &callee.region, stats.requests() as f64 * rate);
                 sample.failed_per_second += stats.failures() as f64 * rate;

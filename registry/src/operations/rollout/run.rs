@@ -243,7 +243,7 @@ impl RolloutController {
         };
         let (from, to) = (labels(&plan.from), labels(&plan.to));
         // In a region-by-region rollout, only local endpoints of the new version count.
-        let own = Some(&context.config.region).filter(|_| !plan.regions.is_empty());
+        let own = (!plan.regions.is_empty()).then_some(&context.config.region);
         let count_ready = |labels: &Labels, region: Option<&RegionId>| {
             let endpoints = objects.state.endpoints(&plan.service);
             let ready = endpoints.filter(|it| it.state == EndpointState::Ready && it.labels.has_all(labels));

@@ -14,6 +14,7 @@ use super::{
     digest::CatalogDigests,
     record_key::{RecordKey, VERSION, encode_value},
 };
+use crate::store::codec::{self, PostcardError};
 
 /// A record is corrupt or was written by a newer version.
 #[derive(Debug, Error)]
@@ -28,15 +29,13 @@ pub enum RecordError {
     )]
     Level { found: u32 },
     #[error("record {key:?} is damaged")]
-    Value { key: Vec<u8>, source: postcard::Error },
+    Value { key: Vec<u8>, source: PostcardError },
 }
 
 fn decode_value<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, RecordError> {
     let key = || key.to_vec();
     match bytes.split_first() {
-        Some((&VERSION, body)) => {
-            postcard::from_bytes(body).map_err(|source| RecordError::Value { key: key(), source })
-        }
+        Some((&VERSION, body)) => codec::decode(body).map_err(|source| RecordError::Value { key: key(), source }),
         found => Err(RecordError::Version {
             key: key(),
             found: found.map_or(0, |(version, _)| *version),

@@ -120,7 +120,7 @@ mod tests {
         assert!(!is_damage(RecordError::Version { key: vec![], found: 99 }));
         assert!(is_damage(RecordError::Value {
             key: vec![],
-            source: postcard::Error::DeserializeUnexpectedEnd
+            source: crate::store::codec::PostcardError::Truncated
         }));
     }
 }

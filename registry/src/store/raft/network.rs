@@ -59,6 +59,7 @@ pub(crate) struct RaftRpcClient {
 }
 
 impl RaftRpcClient {
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn call<Q, A, E>(&self, method: RaftMethod, body: &Q, timeout: Duration) -> Result<A, RaftRpcError<E>>
     where
         Q: VersionedEncode,

@@ -103,7 +103,7 @@ pub(crate) fn encode_snapshot(
 
 fn encode_header(header: &SnapshotHeader) -> io::Result<Vec<u8>> {
     let mut out = [MAGIC.as_slice(), &VERSION.to_be_bytes()].concat();
-    write_frame(&mut out, &postcard::to_stdvec(header).map_err(io::Error::other)?)?;
+    write_frame(&mut out, &postcard::to_vec(header).map_err(io::Error::other)?)?;
     Ok(out)
 }
 

@@ -13,7 +13,7 @@ use thiserror::Error;
 use super::{NodeAddresses, runtime::RaftRuntime, storage::SnapshotFile};
 use crate::store::{
     catalog::{CommandBatch, CommandReply},
-    codec::encode_versioned,
+    codec::{PostcardError, decode, encode_versioned},
 };
 
 openraft::declare_raft_types!(
@@ -59,10 +59,7 @@ pub(crate) enum CodecError {
     #[error("{what} is empty")]
     Empty { what: &'static str },
     #[error("cannot read {what}")]
-    Malformed {
-        what: &'static str,
-        source: postcard::Error,
-    },
+    Malformed { what: &'static str, source: PostcardError },
 }
 
 /// Encodes a value, prefixed with the version byte.
@@ -83,7 +80,7 @@ pub(crate) fn encode_as_version(
 pub(crate) fn decode_versioned<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         Some((&(VERSION | VERSION_UNAMBIGUOUS), rest)) => {
-            postcard::from_bytes(rest).map_err(|source| CodecError::Malformed { what, source })
+            decode(rest).map_err(|source| CodecError::Malformed { what, source })
         }
         Some((&found, _)) => Err(CodecError::Version { what, found }),
         None => Err(CodecError::Empty { what }),

@@ -142,7 +142,7 @@ pub(super) fn build_access_report(
         // The code below scans a whole catalog view, so build a small one with only this service's policies.
         let objects = about.iter().map(|parsed| parsed.object.clone());
         let view = &super::build_catalog_view(view.region()?.as_str(), objects).ok()?;
-        let known = Some(&called).filter(|_| uncounted.is_empty());
+        let known = uncounted.is_empty().then_some(&called);
         let rules = about.iter().flat_map(|parsed| build_rule_rows(parsed, known));
         entry.callers.extend(rules);
         entry.callers.extend(build_default_allow_row(&about, &own));

@@ -61,7 +61,7 @@ impl AgentSession {
         let take = || {
             self.agents
                 .surplus
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
         };
         // Without a name in the certificate, the connection may carry many leases.
         if self.name.is_some() && take().is_ok() {

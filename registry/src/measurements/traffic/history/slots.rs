@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, iter};
 use mesh::traffic::{BUCKET_COUNT, LatencyHistogram, RequestStats};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::store::codec::append_encoded;
+use crate::store::codec::{PostcardError, append_encoded};
 
 /// Bucket header: the bucket number and the length of its packed counts.
 const BUCKET_HEADER_BYTES: usize = 4 + 2;
@@ -173,7 +173,7 @@ fn unpack_request_stats(body: &[u8]) -> RequestStats {
 
 /// Passes each histogram class and count to `put` and returns the other fields. Allocates only for failures, because a
 /// large mesh has 100,000 buckets per minute.
-fn decode_bucket(body: &[u8], mut put: impl FnMut(u16, u32)) -> postcard::Result<RequestStats> {
+fn decode_bucket(body: &[u8], mut put: impl FnMut(u16, u32)) -> Result<RequestStats, PostcardError> {
     let mut from = postcard::Deserializer::from_bytes(body);
     let length = usize::deserialize(&mut from)?;
     let (mut numbers, mut class) = ((0..length).map_while(|_| u32::deserialize(&mut from).ok()), 0_u16);

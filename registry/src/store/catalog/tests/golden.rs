@@ -382,12 +382,12 @@ fn build_golden_records() -> GoldenFile {
         found.keys().collect::<Vec<_>>()
     );
     for (name, record) in found {
-        let today = postcard::to_stdvec(&record).unwrap();
+        let today = postcard::to_vec(&record).unwrap();
         book.add_sample(name, today, |bytes| {
             let (key, value): (Vec<u8>, Vec<u8>) = postcard::from_bytes(bytes).map_err(|error| error.to_string())?;
             let state = CatalogState::from_records([(&key, &value)]).map_err(|error| format!("{error}: {error:?}"))?;
             let again = state.record(&key).ok_or("the record is gone")?;
-            postcard::to_stdvec(&(key, again)).map_err(|error| error.to_string())
+            postcard::to_vec(&(key, again)).map_err(|error| error.to_string())
         });
     }
     book

@@ -67,7 +67,7 @@ fn repeated_strings_are_interned() {
         let mut lease = build_workload_lease(name, &[service]);
         lease.labels = build_labels(name);
         // Round-trip the lease so that it has its own allocations, as it would from the Raft log.
-        let read = postcard::from_bytes(&postcard::to_stdvec(&lease).unwrap()).unwrap();
+        let read = postcard::from_bytes(&postcard::to_vec(&lease).unwrap()).unwrap();
         world.attach(read);
     }
     check_interned(&world.state);

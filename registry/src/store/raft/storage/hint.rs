@@ -35,7 +35,7 @@ impl HintFile {
     }
 
     pub(crate) fn write(&self, value: &impl Serialize) {
-        if let (Some(file), Ok(mut bytes)) = (&self.0, postcard::to_extend(value, Vec::new())) {
+        if let (Some(file), Ok(mut bytes)) = (&self.0, postcard::to_vec(value)) {
             bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
             let _ = file.write_at(0, &bytes); // a failure leaves what a power loss could
         }

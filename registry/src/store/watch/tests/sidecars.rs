@@ -159,7 +159,7 @@ fn change_random_object(fixture: &mut WatchFixture, random: &mut fastrand::Rng) 
         "front"
     };
     let name = if kind == "ServiceSelector" { "pay" } else { host };
-    fixture.set_object((kind, namespace, name), Some(&spec).filter(|_| random.u8(..3) > 0));
+    fixture.set_object((kind, namespace, name), (random.u8(..3) > 0).then_some(&spec));
 }
 
 /// What a sidecar decides for the services that it has loaded, for a first call to `pay.shop` without the registry, and
