@@ -1,23 +1,15 @@
 //! Runs the compiled binary, for tests that need real processes.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Output,
-};
+use std::{path::PathBuf, process::Output};
 
 /// Returns the path of the `isthmus` binary. Panics with instructions if it has not been built.
 #[must_use]
 pub fn find_isthmus_binary() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    // The test executable is in `target/<profile>/deps/`, so the binary is one directory up.
-    let profile = test.parent().and_then(Path::parent).unwrap();
-    let path = profile.join("isthmus");
-    assert!(
-        path.is_file(),
-        "{} not found: this test runs real processes; run `cargo test --workspace`, which builds it",
-        path.display()
-    );
-    path
+    // The test executable is somewhere below `target/<profile>/`, which has the binary.
+    let mut candidates = test.ancestors().skip(1).map(|directory| directory.join("isthmus"));
+    let found = candidates.find(|path| path.is_file());
+    found.expect("isthmus not found: this test runs real processes; run `cargo test --workspace`, which builds it")
 }
 
 /// Runs the `isthmus` binary to completion.
