@@ -51,7 +51,7 @@ impl TestCa {
     }
 
     pub(crate) fn with_params(domain: &str, params: CertificateParams) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap().der().to_vec();
         Self {
             domain: TrustDomain::parse(domain).unwrap(),

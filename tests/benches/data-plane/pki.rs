@@ -24,7 +24,7 @@ pub(crate) fn write_certificates(dir: &Path) -> anyhow::Result<()> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let root = params.self_signed(&key)?;
     let issuer = Issuer::new(params, key);
     fs::write(dir.join(ROOT), root.pem())?;
@@ -36,7 +36,7 @@ pub(crate) fn write_certificates(dir: &Path) -> anyhow::Result<()> {
         params.subject_alt_names = vec![SanType::URI(id.try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &issuer)?;
         fs::write(dir.join(file), certificate.pem() + &key.serialize_pem())?;
     }

@@ -38,12 +38,11 @@ pub(crate) async fn run_training(bench: &BenchContext, dir: &Path) -> anyhow::Re
     let mut region = BenchRegion::bootstrap_nodes(bench, &bench.programs[0], dir, 3).await?;
     let (_, callee) = region.start_proxy("callee", Some(&bench.backend)).await?;
     let (outbound, caller) = region.start_proxy("caller", None).await?;
-    let site = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
-    let (public, ingress) = region
-        .start_ingress(&site.cert.pem(), &site.signing_key.serialize_pem())
-        .await?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let site = rcgen::CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
+    let (public, ingress) = region.start_ingress(&site.pem(), &key.serialize_pem()).await?;
     let mut roots = RootCertStore::empty();
-    roots.add(site.cert.der().clone())?;
+    roots.add(site.der().clone())?;
     sidecars::verify_forwarding(outbound).await?;
 
     for objects in [Vec::new(), rules::build_rule_objects()] {
