@@ -38,6 +38,11 @@ class Authority:
         issuer = parent or self
         builder = issuer._begin(self._name, VALID_DAYS).public_key(self._key.public_key())
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        certificate_and_crl_signing = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
+        builder = builder.add_extension(certificate_and_crl_signing, critical=True)
+        builder = builder.add_extension(
+            x509.SubjectKeyIdentifier.from_public_key(self._key.public_key()), critical=False
+        )
         file.write_bytes(builder.sign(issuer._key, hashes.SHA256()).public_bytes(PEM))
 
     def issue(self, directory: Path, *hosts: str, use_rsa: bool = False, days: tuple[int, int] = VALID_DAYS) -> KeyPair:
@@ -65,10 +70,13 @@ class Authority:
 
     def _begin(self, subject: x509.Name, days: tuple[int, int]) -> x509.CertificateBuilder:
         now = datetime.datetime.now(datetime.UTC)
-        return x509.CertificateBuilder(
+        builder = x509.CertificateBuilder(
             issuer_name=self._name,
             subject_name=subject,
             serial_number=x509.random_serial_number(),
             not_valid_before=now + datetime.timedelta(days=days[0]),
             not_valid_after=now + datetime.timedelta(days=days[1]),
         )
+        # Python's default context verifies strictly, which requires the key identifiers and a CA's key usage.
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return builder.add_extension(issuer, critical=False)
