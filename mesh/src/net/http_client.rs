@@ -42,7 +42,10 @@ pub async fn send_grpc<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>
 #[doc(hidden)]
 pub fn with_origin_form<B>(mut request: Request<B>) -> Request<B> {
     let uri = std::mem::take(request.uri_mut()).into_parts();
-    if let Some(host) = uri.authority.and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
+    if let Some(host) = uri
+        .authority
+        .and_then(|host| HeaderValue::from_bytes(host.as_str().as_bytes()).ok())
+    {
         request.headers_mut().insert(header::HOST, host);
     }
     *request.uri_mut() = uri.path_and_query.map(Uri::from).unwrap_or_default();

@@ -63,7 +63,7 @@ pub(super) fn read_log_collector(lookup: impl Fn(&str) -> Option<String>) -> Res
 /// Parses `OTEL_EXPORTER_OTLP_HEADERS`.
 pub fn parse_headers(text: Option<String>) -> Result<HeaderMap, &'static str> {
     let header = |(name, value): (String, String)| {
-        let mut value = HeaderValue::try_from(value).ok()?;
+        let mut value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
         value.set_sensitive(true);
         Some((HeaderName::try_from(name).ok()?, value))
     };
@@ -111,5 +111,11 @@ mod tests {
         assert!(read(&[on]).unwrap_err().ends_with("is not set"));
         let error = read(&[on, ("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "c:1")]).unwrap_err();
         assert!(error.starts_with("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT: "), "{error}");
+    }
+
+    #[test]
+    fn header_values_need_not_be_ascii() {
+        let headers = parse_headers(Some("team=Z%C3%BCrich".to_owned())).unwrap();
+        assert_eq!(headers["team"], "Zürich");
     }
 }

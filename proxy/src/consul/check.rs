@@ -206,7 +206,7 @@ impl HttpProbe {
         let mut request = Request::builder().method(self.method.as_str()).uri(self.path.as_str());
         for (name, values) in &self.headers {
             for value in values {
-                request = request.header(name.as_str(), value.as_str());
+                request = request.header(name.as_str(), value.as_bytes());
             }
         }
         request.body(Full::new(Bytes::from(self.body.clone())))

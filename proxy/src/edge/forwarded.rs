@@ -102,7 +102,7 @@ impl ForwardingHeaders {
     /// Sets `x-forwarded-host`, unless a trusted peer has. Call it after [`Self::rewrite`].
     pub(super) fn set_host(&self, headers: &mut HeaderMap, authority: &str) {
         if !(self.is_trusted && headers.contains_key(FORWARDED_HOST))
-            && let Ok(host) = HeaderValue::from_str(authority)
+            && let Ok(host) = HeaderValue::from_bytes(authority.as_bytes())
         {
             headers.insert(FORWARDED_HOST, host);
         }

@@ -402,7 +402,7 @@ async fn redirect_to_https(
     respond: &mut impl ResponseWriter,
 ) -> Result<(), EdgeError> {
     let target = call.head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    let location = HeaderValue::try_from(format!("https://{}{target}", authority.host()));
+    let location = HeaderValue::from_bytes(format!("https://{}{target}", authority.host()).as_bytes());
     let mut head = exchange::new_response_head(StatusCode::MOVED_PERMANENTLY);
     head.headers
         .insert(LOCATION, location.map_err(|_| bad_request("malformed request target"))?);

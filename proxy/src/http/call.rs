@@ -58,7 +58,7 @@ impl ProxyRequest {
         {
             add_websocket_key(&mut head);
         }
-        let upgrade = protocol.and_then(|protocol| HeaderValue::from_str(protocol.as_str()).ok());
+        let upgrade = protocol.and_then(|protocol| HeaderValue::from_bytes(protocol.as_str().as_bytes()).ok());
         Self::new(head, upgrade)
     }
 

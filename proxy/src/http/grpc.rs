@@ -28,5 +28,5 @@ fn sanitize_grpc_message(text: &str) -> HeaderValue {
         _ => '?',
     };
     let text: String = text.chars().map(plain).collect();
-    HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static(""))
+    HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| HeaderValue::from_static(""))
 }

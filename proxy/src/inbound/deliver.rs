@@ -465,5 +465,6 @@ impl TaskPoolJob for InboundRequestJob {
 /// Builds the `x-forwarded-client-cert` value.
 fn format_client_cert(own: &SpiffeId, caller: &SpiffeId) -> HeaderValue {
     // A SPIFFE ID is always a valid header value.
-    HeaderValue::from_str(&format!("By={own};URI={caller}")).unwrap_or_else(|_| HeaderValue::from_static(""))
+    HeaderValue::from_bytes(format!("By={own};URI={caller}").as_bytes())
+        .unwrap_or_else(|_| HeaderValue::from_static(""))
 }

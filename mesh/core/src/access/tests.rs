@@ -73,7 +73,7 @@ pub(crate) fn build_headers(all: &[(&str, &str)]) -> HeaderMap {
     let one = |(name, value): &(&str, &str)| {
         (
             name.parse::<HeaderName>().expect("a name"),
-            HeaderValue::from_str(value).expect("a value"),
+            HeaderValue::from_bytes(value.as_bytes()).expect("a value"),
         )
     };
     let mut headers = HeaderMap::new();

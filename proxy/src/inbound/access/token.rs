@@ -277,13 +277,13 @@ pub(super) fn remove_output_headers(issuers: &[JwtRule], headers: &mut HeaderMap
 
 /// Writes the headers that describe a verified token to the application.
 fn write_claim_headers(issuer: &JwtRule, claims: &JwtClaims, token: &str, head: &mut request::Parts) {
-    let payload = token.split('.').nth(1).map(HeaderValue::from_str);
+    let payload = token.split('.').nth(1).map(str::as_bytes).map(HeaderValue::from_bytes);
     if let (Some(name), Some(Ok(payload))) = (&issuer.payload_to, payload) {
         head.headers.insert(name, payload);
     }
     for (name, claim) in &issuer.claims_to {
         let value = claims.nested_claim(claim).map(format_claim);
-        if let Some(value) = value.and_then(|value| HeaderValue::from_str(&value).ok()) {
+        if let Some(value) = value.and_then(|value| HeaderValue::from_bytes(value.as_bytes()).ok()) {
             head.headers.insert(name, value);
         }
     }

@@ -34,7 +34,9 @@ pub(crate) fn compute_affinity_key(
             let mut text = format!("{name}={value}");
             text.extend((!path.is_empty()).then(|| format!("; Path={path}")));
             text.extend((!ttl.is_zero()).then(|| format!("; Max-Age={}", ttl.as_secs().max(1))));
-            cookie = HeaderValue::try_from(text + "; HttpOnly").ok().map(Box::new);
+            cookie = HeaderValue::from_bytes((text + "; HttpOnly").as_bytes())
+                .ok()
+                .map(Box::new);
             Some(hash(&value))
         }),
     };
@@ -89,13 +91,13 @@ mod tests {
     fn generated_cookie_hashes_to_same_key() {
         let by = ConsistentHashKey::Cookie {
             name: "user".into(),
-            path: "/shop".into(),
+            path: "/café".into(),
             ttl: Some(Duration::from_secs(60)),
         };
         let first = compute_affinity_key(&by, &build_test_request("/", "a=b"), None, 0);
         let made = first.cookie.unwrap();
-        let made = made.to_str().unwrap();
-        assert!(made.ends_with("; Path=/shop; Max-Age=60; HttpOnly"), "{made}");
+        let made = str::from_utf8(made.as_bytes()).unwrap();
+        assert!(made.ends_with("; Path=/café; Max-Age=60; HttpOnly"), "{made}");
         let second = compute_affinity_key(&by, &build_test_request("/", made.split(';').next().unwrap()), None, 0);
         assert_eq!((second.hash, second.cookie), (first.hash, None));
     }

@@ -338,7 +338,7 @@ fn build_redirect_location(
         Some(change) => rewrite_path(change, original, matched)?.to_string(),
         None => original.path_and_query().map_or_else(String::new, ToString::to_string),
     };
-    HeaderValue::try_from(format!("{scheme}://{host}{port}{path}")).map_err(|_| bad_rewrite_error())
+    HeaderValue::from_bytes(format!("{scheme}://{host}{port}{path}").as_bytes()).map_err(|_| bad_rewrite_error())
 }
 
 fn rewrite_uri(

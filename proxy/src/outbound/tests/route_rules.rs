@@ -82,6 +82,7 @@ async fn redirects_cors_and_local_replies_follow_istio() {
     for (path, expected) in [
         ("/moved", "http://pay.shop:80/new"),
         ("/secure", "https://pay.shop/secure"),
+        ("/secure?city=Zürich", "https://pay.shop/secure?city=Zürich"),
     ] {
         let response = send_test_get(client.address(), "pay.shop:80", path).await;
         assert_eq!(response.headers["location"], expected);

@@ -131,7 +131,7 @@ impl VaultSigner {
             ("x-vault-namespace", self.namespace.as_deref()),
         ] {
             if let Some(value) = value {
-                request = request.header(name, value);
+                request = request.header(name, value.as_bytes());
             }
         }
         let request = request

@@ -231,6 +231,7 @@ def check_istio_gateway(site: Site) -> None:
     expect("rewritten path", site.curl(f"https://{SHOP}:{ISTIO_PORT}/v1/cart").received()["target"], "/cart")
     site.curl(f"https://{SHOP}:{ISTIO_PORT}/v2/cart").expect_status(404)
     site.curl(f"http://{SHOP}:{ISTIO_PORT + 1}/v1/cart").expect_status(301)
+    site.curl(f"http://{SHOP}:{ISTIO_PORT + 1}/", "--request-target", "/v1/cart?city=Zürich").expect_status(301)
 
 
 def check_external_destination(site: Site) -> None:

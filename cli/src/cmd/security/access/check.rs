@@ -179,7 +179,8 @@ fn run_policy_test(file: &Path, test: &SpecField<'_>, authorizer: &Authorizer, t
     }
     let mut headers = HeaderMap::new();
     for (name, value) in test.get("headers").entries() {
-        match (name.parse::<HeaderName>(), value.text().map(HeaderValue::from_str)) {
+        let parsed = value.text().map(str::as_bytes).map(HeaderValue::from_bytes);
+        match (name.parse::<HeaderName>(), parsed) {
             (Ok(name), Some(Ok(value))) => drop(headers.append(name, value)),
             _ => value.reject("is not a header"),
         }

@@ -55,7 +55,7 @@ impl SampleRequest {
         let read = |text: &str| {
             let (name, value) = text.split_once(':')?;
             let name = name.trim().parse::<HeaderName>().ok()?;
-            Some((name, HeaderValue::from_str(value.trim()).ok()?))
+            Some((name, HeaderValue::from_bytes(value.trim().as_bytes()).ok()?))
         };
         let mut map = HeaderMap::new();
         for text in headers {

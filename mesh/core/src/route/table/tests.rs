@@ -160,7 +160,7 @@ fn decide_request(table: &RouteTable, request: &str) -> String {
     for (name, value) in words.map(|word| word.split_once('=').unwrap()) {
         headers.append(
             name.parse::<HeaderName>().unwrap(),
-            HeaderValue::from_str(value).unwrap(),
+            HeaderValue::from_bytes(value.as_bytes()).unwrap(),
         );
     }
     let asked = RequestAttributes {

@@ -120,7 +120,9 @@ fn read_header_modifier(field: &SpecField<'_>) -> HeaderChanges {
         let mut pairs: Vec<(HeaderName, HeaderValue)> = Vec::new();
         for item in field.items_up_to(16) {
             let (name, value) = (item.get("name"), item.get("value").required());
-            let text = value.text().and_then(|text| HeaderValue::from_str(text).ok());
+            let text = value
+                .text()
+                .and_then(|text| HeaderValue::from_bytes(text.as_bytes()).ok());
             if value.is_some() && text.as_ref().is_none_or(HeaderValue::is_empty) {
                 value.reject("is not a valid header value");
             }
@@ -243,7 +245,7 @@ fn read_cors(field: &SpecField<'_>) -> CorsPolicy {
                 "is read by browsers as the name * where allowCredentials is true; write all names",
             );
         }
-        let value = HeaderValue::from_str(&texts.join(",")).ok();
+        let value = HeaderValue::from_bytes(texts.join(",").as_bytes()).ok();
         value.filter(|value| !value.is_empty())
     };
     for method in field.get("allowMethods").items() {

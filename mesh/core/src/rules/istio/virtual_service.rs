@@ -220,7 +220,7 @@ fn read_rewrite(field: &SpecField<'_>) -> UrlRewrite {
 fn read_cors(field: &SpecField<'_>) -> CorsPolicy {
     let list = |key: &str| {
         let texts = field.get(key).read_items(SpecField::text);
-        let value = HeaderValue::from_str(&texts.join(",")).ok();
+        let value = HeaderValue::from_bytes(texts.join(",").as_bytes()).ok();
         value.filter(|_| !texts.is_empty())
     };
     field

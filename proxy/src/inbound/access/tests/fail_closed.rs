@@ -28,7 +28,7 @@ use crate::{
 const ISSUER: &str = "https://login.example";
 
 fn sign_test_token(signer: &TestJwtSigner) -> String {
-    let claims = json!({"iss": ISSUER, "sub": "ann", "exp": clock::wall().0 / 1000 + 600});
+    let claims = json!({"iss": ISSUER, "sub": "zoë", "exp": clock::wall().0 / 1000 + 600});
     signer.sign(&json!({"alg": "ES256", "kid": "one"}), &claims)
 }
 
@@ -199,7 +199,7 @@ async fn a_provider_runs_before_tokens_are_verified_and_all_its_changes_apply() 
     let received = [
         "?keep=%20&tenant=a%26b\n",
         "x-saw: [Bearer opaque] []",
-        "x-user: ann",
+        "x-user: zoë",
         "text/plain",
     ];
     assert!(received.iter().all(|part| allowed.body.contains(part)), "{allowed:?}");

@@ -32,7 +32,7 @@ fn read_header_changes(field: &SpecField<'_>, message: MessageKind) -> HeaderCha
             };
             let template = read_template(&value, text, &name, message);
             let literal = template.as_ref().map_or(Some(text), HeaderTemplate::as_literal);
-            match (HeaderValue::from_str(literal.unwrap_or(text)), literal) {
+            match (HeaderValue::from_bytes(literal.unwrap_or(text).as_bytes()), literal) {
                 (Err(_), _) => value.reject("has characters that are invalid in a header"),
                 (Ok(_), None) => changes.computed.extend(template.map(|it| (operation, name, it))),
                 // Envoy skips every empty value, which would let a header through that the rule is meant to clear.
@@ -154,5 +154,20 @@ mod tests {
         let object = build_test_object("gateway.networking.k8s.io/v1", "HTTPRoute", &spec);
         assert_eq!(collect_findings(&object), [""; 0]);
         assert_eq!(parse_stored_policy(&object).request.set[0].1, "%REQ(b)% %NOPE% 5%%");
+    }
+
+    #[test]
+    fn values_need_not_be_ascii() {
+        let modifier = json!({"set": [{"name": "x-city", "value": "Zürich"}]});
+        let filter = json!({"type": "RequestHeaderModifier", "requestHeaderModifier": modifier});
+        let rule = json!({"filters": [filter], "backendRefs": [{"name": "pay", "port": 80}]});
+        let spec = json!({"parentRefs": [{"group": "", "kind": "Service", "name": "pay"}], "rules": [rule]});
+        for object in [
+            build_with_headers(&json!({"request": {"set": {"x-city": "Zürich"}}})),
+            build_test_object("gateway.networking.k8s.io/v1", "HTTPRoute", &spec),
+        ] {
+            assert_eq!(collect_findings(&object), [""; 0]);
+            assert_eq!(parse_stored_policy(&object).request.set[0].1, "Zürich");
+        }
     }
 }
