@@ -5,6 +5,7 @@ its own user.
 """
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import select
@@ -18,6 +19,16 @@ from pathlib import Path
 
 from differential.game_day.machine import Machine, send_signal, switch_user
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, SetupError
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def open_pidfd(pid: int) -> int:
+    """Like `os.pidfd_open`, which is missing from builds of Python for old kernels, such as conda-forge's."""
+    fd: int = _libc.pidfd_open(pid, 0)
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), f"cannot open process {pid}")
+    return fd
 
 
 class Unit:
@@ -164,7 +175,7 @@ class Unit:
     def _follow_main_process(self, notifications: socket.socket) -> None:
         with contextlib.suppress(ProcessLookupError):
             while True:
-                main, poller = os.pidfd_open(self.main_pid), select.poll()
+                main, poller = open_pidfd(self.main_pid), select.poll()
                 for fd in (main, notifications.fileno()):
                     poller.register(fd, select.POLLIN)
                 readable = dict(poller.poll())
