@@ -15,6 +15,7 @@ mod deliver;
 mod delivery_error;
 mod fault;
 mod listen;
+mod liveness;
 mod plain;
 mod pod_port;
 mod service_gate;
@@ -58,7 +59,7 @@ use tokio::{
 use self::{
     access::InboundAuthorizer, admit::AdmissionError, application::ApplicationPool, capacity::LoadShedder,
     client_address::ClientAddressDialer, concurrency::ConcurrencyGate, deliver::InboundRequestJob,
-    fault::FaultInjector,
+    fault::FaultInjector, liveness::LivenessCheck,
 };
 use crate::{
     http::{classes::StatusClassCounters, memory::MemoryBudget, task_pool::TaskPool},
@@ -143,6 +144,8 @@ pub(crate) struct InboundState {
     pub(crate) capacity: LoadShedder,
     /// Adaptive concurrency limits by application port. Locked once per port and thread.
     gates: Mutex<HashMap<SocketAddr, Arc<ConcurrencyGate>>>,
+    /// By application port. Locked like `gates`.
+    liveness_checks: Mutex<HashMap<SocketAddr, Arc<LivenessCheck>>>,
     /// Open connections per client identity.
     pub(crate) callers: KeyedLimiter<SpiffeId>,
     pub(crate) is_draining: AtomicBool,
@@ -155,6 +158,11 @@ impl InboundState {
     fn gate_for(&self, application: SocketAddr) -> Arc<ConcurrencyGate> {
         let make = || Arc::new(ConcurrencyGate::new(self.tasks.clone()));
         Arc::clone(self.gates.lock().entry(application).or_insert_with(make))
+    }
+
+    fn liveness_check_for(&self, application: SocketAddr) -> Arc<LivenessCheck> {
+        let make = || LivenessCheck::new(application, self.tasks.clone());
+        Arc::clone(self.liveness_checks.lock().entry(application).or_insert_with(make))
     }
 
     /// Connects to a TCP port of the application on behalf of a client.
@@ -200,6 +208,7 @@ impl InboundWorker {
                 port,
                 &shared.settings,
                 shared.gate_for(address),
+                shared.liveness_check_for(address),
                 shared.tasks.clone(),
                 shared.memory.clone(),
             )
@@ -272,6 +281,7 @@ impl InboundProxy {
             workers: deps.workers,
             memory: deps.memory,
             gates: Mutex::default(),
+            liveness_checks: Mutex::default(),
             is_draining: AtomicBool::new(false),
             accept: deps.accept,
             drain: deps.drain,

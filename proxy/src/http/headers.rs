@@ -33,6 +33,8 @@ pub(crate) const SPILLOVER: HeaderName = HeaderName::from_static("x-isthmus-spil
 pub(crate) const GUEST: HeaderName = HeaderName::from_static("x-isthmus-guest");
 /// The client's proxy has sent this request before, so the server's proxy must not repeat it too.
 pub(crate) const RETRY: HeaderName = HeaderName::from_static("x-isthmus-retry");
+/// The endpoint has not served this client for a while, so its proxy returns the request if the application is frozen.
+pub(crate) const SUSPECT: HeaderName = HeaderName::from_static("x-isthmus-suspect");
 /// The request matched a route with personal data. Tells the server's proxy, which does not match routes.
 pub(crate) const PERSONAL_DATA: HeaderName = HeaderName::from_static("x-isthmus-personal-data");
 /// The protocol that a request with a body asks to upgrade to. Earlier releases ignore it, and so decline the upgrade.

@@ -41,22 +41,43 @@ use super::{
 pub(crate) const ALPN_TUNNEL: Alpn = &[b"isthmus-tcp/1"];
 /// Offered by a client that can read the status. Gateways require `istio`.
 pub(crate) const ALPN_TUNNEL_CLIENT: Alpn = &[b"istio", ALPN_TUNNEL[0]];
-/// Offered instead by a client that lets the server return the connection. The last token is never selected.
-pub(crate) fn spillover_alpn(fallback: Fallback) -> Alpn {
-    const TUNNEL: &[u8] = ALPN_TUNNEL[0];
-    match fallback {
-        Fallback::Nearby => &[b"istio", TUNNEL, b"isthmus-spillover/nearby"],
-        Fallback::Healthy => &[b"istio", TUNNEL, b"isthmus-spillover/healthy"],
-        Fallback::Degraded => &[b"istio", TUNNEL, b"isthmus-spillover/degraded"],
-        Fallback::None => &[b"istio", TUNNEL, b"isthmus-spillover/none"],
-    }
+
+/// When a client lets the server's proxy return its connection unread. It says so with ALPN tokens that are never selected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReturnConditions {
+    /// If the application has no room. Without a fallback, the connection passes no gate.
+    pub(crate) fallback: Option<Fallback>,
+    /// If the application is frozen.
+    pub(crate) is_suspect: bool,
 }
 
-/// The inverse of [`spillover_alpn`].
-pub(crate) fn read_spillover_alpn(hello: &rustls::server::ClientHello<'_>) -> Option<Fallback> {
-    let is_offered = |token: &&[u8]| hello.alpn().into_iter().flatten().any(|it| it == *token);
-    let all = [Fallback::Nearby, Fallback::Healthy, Fallback::Degraded, Fallback::None];
-    all.into_iter().find(|it| spillover_alpn(*it).iter().all(is_offered))
+impl ReturnConditions {
+    const SUSPECT: &[u8] = b"isthmus-suspect";
+
+    /// [`ALPN_TUNNEL_CLIENT`], and a token for each condition.
+    pub(crate) fn alpn(self) -> Alpn {
+        const TUNNEL: &[u8] = ALPN_TUNNEL[0];
+        let all: Alpn = match self.fallback {
+            None => &[b"istio", TUNNEL, Self::SUSPECT],
+            Some(Fallback::Nearby) => &[b"istio", TUNNEL, b"isthmus-spillover/nearby", Self::SUSPECT],
+            Some(Fallback::Healthy) => &[b"istio", TUNNEL, b"isthmus-spillover/healthy", Self::SUSPECT],
+            Some(Fallback::Degraded) => &[b"istio", TUNNEL, b"isthmus-spillover/degraded", Self::SUSPECT],
+            Some(Fallback::None) => &[b"istio", TUNNEL, b"isthmus-spillover/none", Self::SUSPECT],
+        };
+        if self.is_suspect { all } else { &all[..all.len() - 1] }
+    }
+
+    /// The inverse of [`Self::alpn`].
+    pub(crate) fn from_hello(hello: &rustls::server::ClientHello<'_>) -> Self {
+        let is_offered = |token: &&[u8]| hello.alpn().into_iter().flatten().any(|it| it == *token);
+        let is_suspect = is_offered(&Self::SUSPECT);
+        let fallbacks = [Fallback::Nearby, Fallback::Healthy, Fallback::Degraded, Fallback::None];
+        let candidates = fallbacks.map(Some).into_iter().chain([None]);
+        let mut candidates = candidates.map(|fallback| Self { fallback, is_suspect });
+        candidates
+            .find(|it| it.alpn().iter().all(is_offered))
+            .unwrap_or_default()
+    }
 }
 
 /// The server's answer to a new tunnel. Unless it is `Accepted`, none of the client's bytes reach the application.
@@ -74,6 +95,8 @@ pub(crate) enum TunnelStatus {
     OverCapacity = 4,
     /// It has a short queue, and the client has another zone.
     Redirected = 5,
+    /// It does not react to a new connection.
+    ApplicationFrozen = 6,
 }
 
 impl TunnelStatus {
@@ -85,6 +108,7 @@ impl TunnelStatus {
             Self::Denied,
             Self::OverCapacity,
             Self::Redirected,
+            Self::ApplicationFrozen,
         ];
         let found = known.into_iter().find(|status| *status as u8 == byte);
         found.unwrap_or(Self::Busy)

@@ -24,7 +24,9 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{ApplicationDialer, DeliveryError, InboundConfig, ServedPort, concurrency::ConcurrencyGate};
+use super::{
+    ApplicationDialer, DeliveryError, InboundConfig, ServedPort, concurrency::ConcurrencyGate, liveness::LivenessCheck,
+};
 use crate::http::{
     body::BodyError,
     http1::{Http1Reader, Http1Writer},
@@ -67,8 +69,9 @@ pub(crate) struct ApplicationPool {
     address: SocketAddr,
     dialer: Option<ApplicationDialer>,
     pub(crate) protocol: Protocol,
-    /// Shared with the pools of the other threads.
+    /// Both are shared with the pools of the other threads.
     pub(crate) gate: Arc<ConcurrencyGate>,
+    pub(super) liveness: Arc<LivenessCheck>,
     connect_timeout: Duration,
     idle: Duration,
     tasks: TaskSupervisor,
@@ -88,6 +91,7 @@ impl ApplicationPool {
         port: &ServedPort,
         settings: &InboundConfig,
         gate: Arc<ConcurrencyGate>,
+        liveness: Arc<LivenessCheck>,
         tasks: TaskSupervisor,
         memory: MemoryBudget,
     ) -> Arc<Self> {
@@ -96,6 +100,7 @@ impl ApplicationPool {
             dialer: settings.application_dialer.clone(),
             protocol: port.protocol,
             gate,
+            liveness,
             connect_timeout: settings.connect_timeout,
             idle: settings.application_idle,
             tasks,
@@ -230,7 +235,8 @@ mod tests {
         };
         let tasks = TaskSupervisor::default();
         let gate = Arc::new(ConcurrencyGate::new(tasks.clone()));
-        ApplicationPool::new(&port, &settings, gate, tasks, MemoryBudget::default())
+        let liveness = LivenessCheck::new(port.application, tasks.clone());
+        ApplicationPool::new(&port, &settings, gate, liveness, tasks, MemoryBudget::default())
     }
 
     /// Stops the clock, and lets a burst of requests meet a pause.

@@ -13,6 +13,7 @@ use super::{
     admit::AdmissionError,
     default_endpoint,
     deliver::InboundHandler,
+    liveness::FROZEN_MESSAGE,
     settings::{InboundService, ServedPort},
 };
 use crate::http::{
@@ -41,6 +42,8 @@ pub(super) enum InboundConnectionError {
     Application(mesh::net::dial::DialError),
     #[error("the service fails its health check here, or this is not its active endpoint")]
     Blocked,
+    #[error("{FROZEN_MESSAGE}")]
+    Frozen,
     #[error("error injected by a drill")]
     Injected,
     #[error("the application is at its concurrency limit (inbound.adaptive_concurrency)")]
@@ -60,6 +63,7 @@ impl InboundConnectionError {
             Self::Tls(error) if CertVerifyError::from_io_error(error).is_none() => "tls-handshake",
             Self::Tls(_) | Self::Caller(_) => "bad-certificate",
             Self::Application(_) | Self::Blocked => Reason::ApplicationDown.code(),
+            Self::Frozen => Reason::ApplicationFrozen.code(),
             Self::Injected => Reason::FaultInjected.code(),
             Self::Returned { .. } => Reason::OverCapacity.code(),
             Self::HandshakeTimeout | Self::Evicted | Self::Http2(_) | Self::Mux(_) => return,

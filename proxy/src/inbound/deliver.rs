@@ -34,7 +34,7 @@ use crate::{
         body::{ReadBody, ResponseWriter},
         call::{ProxyRequest, RequestHandler, ResponseOutcome},
         exchange,
-        headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER, UNREAD},
+        headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER, SUSPECT, UNREAD},
         multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
         revocation::run_until_revoked,
         task_pool::TaskPoolJob,
@@ -127,6 +127,7 @@ impl InboundHandler {
     ) -> Result<(), DeliveryError> {
         validate_request(call, self.client_cert.as_ref())?;
         let is_retry = headers::remove_rare_header(&mut call.head.headers, &RETRY);
+        let is_suspect = headers::remove_rare_header(&mut call.head.headers, &SUSPECT) && self.is_from_proxy;
         let shared = &self.local.shared;
         let sender = self.origin.caller.as_ref().filter(|_| self.is_from_proxy);
         forward_client_cert(
@@ -140,6 +141,9 @@ impl InboundHandler {
             && let Some(service) = &self.fault_target
         {
             Box::pin(shared.faults.apply_to_request(service, call, &mut body, respond)).await?;
+        }
+        if is_suspect && Box::pin(self.application.liveness.is_frozen()).await {
+            return Err(DeliveryError::Frozen);
         }
         let call = &*call;
         // The capacity permit is held until the response ends.
@@ -274,6 +278,7 @@ impl InboundHandler {
         delivery: Delivery<'_>,
         mut head: response::Parts,
     ) -> response::Parts {
+        self.application.liveness.record_response();
         headers::remove_rare_header(&mut head.headers, &REASON);
         let mut outcome = headers::read_result(&head, call.is_grpc).outcome();
         if outcome != AttemptOutcome::Succeeded && self.mark_if_given_up(delivery.arrival, &mut head) {

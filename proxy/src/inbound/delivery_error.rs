@@ -5,7 +5,7 @@ use std::{convert::Infallible, future::poll_fn};
 use http::StatusCode;
 use mesh::{net::dial::DialError, traffic::Reason};
 
-use super::{access::DenialResponse, capacity::OverloadError};
+use super::{access::DenialResponse, capacity::OverloadError, liveness::FROZEN_MESSAGE};
 use crate::http::{
     body::{BodyError, ReadBody, ResponseWriter, TransferError},
     exchange::ExchangeError,
@@ -26,6 +26,8 @@ pub(crate) enum DeliveryError {
     Overloaded(OverloadError),
     /// The connection to the application failed, so nothing was sent.
     ConnectFailed(DialError),
+    /// The application does not react to a new connection, so nothing was sent.
+    Frozen,
     /// The application failed before responding.
     NoResponse(BodyError),
     /// The application processed the request, but its response is malformed or too large.
@@ -50,7 +52,7 @@ impl DeliveryError {
     pub(super) fn is_unprocessed(&self) -> bool {
         matches!(
             self,
-            Self::Unprocessed(_) | Self::Overloaded(_) | Self::ConnectFailed(_)
+            Self::Unprocessed(_) | Self::Overloaded(_) | Self::ConnectFailed(_) | Self::Frozen
         )
     }
 
@@ -72,6 +74,7 @@ impl DeliveryError {
                 let text = format!("cannot connect to the application: {error}");
                 unavailable(Reason::ApplicationDown, text)
             }
+            Self::Frozen => unavailable(Reason::ApplicationFrozen, FROZEN_MESSAGE.to_owned()),
             Self::Overloaded(full) => unavailable(Reason::OverCapacity, full.to_string()),
             Self::Unprocessed(error) => {
                 let text = format!("the application closed the connection before it read the request: {error}");

@@ -16,7 +16,6 @@ use mesh::{
         listen::{BoundedAcceptor, ConnectionSlot, original_destination},
         service_dialer::ByteStream,
     },
-    route::balance::Fallback,
     runtime::clock,
     telemetry::ConnectionLog,
 };
@@ -49,7 +48,7 @@ use crate::{
         memory::FlowControlWindows,
         mux,
         rarely_ready::RarelyReady,
-        tunnel::{ALPN_TUNNEL, read_spillover_alpn},
+        tunnel::{ALPN_TUNNEL, ReturnConditions},
     },
     telemetry::{DEPLOYMENT_LABEL, EdgeMetrics, InboundLoadCounter, WorkloadLabels},
 };
@@ -127,8 +126,8 @@ struct AdmittedConnection {
     port: ServedPort,
     origin: ConnectionAttributes,
     windows: FlowControlWindows,
-    /// Set if the client lets its TCP connection wait for room, or be returned.
-    fallback: Option<Fallback>,
+    /// Only for a TCP port.
+    return_if: ReturnConditions,
 }
 
 async fn serve_inbound_connection(
@@ -243,7 +242,7 @@ async fn serve_admitted_connection(
             caller: &id,
             service,
             origin: &origin,
-            fallback: admitted.fallback,
+            return_if: admitted.return_if,
             log,
         };
         Box::pin(serve_tunnel(shared, stream, request, &edge.flow, &load)).await
@@ -272,7 +271,7 @@ async fn serve_undeclared_port(
         caller,
         service: None,
         origin,
-        fallback: None,
+        return_if: ReturnConditions::default(),
         log,
     };
     tokio::select! {
@@ -355,7 +354,7 @@ async fn handshake_and_admit(
     let server_name = hello.server_name().map(Box::from);
     let is_blocked = || service.is_some_and(|it| shared.service_gate.is_blocked(&it.service));
     let alpn = select_alpn(&hello, port.protocol, is_blocked);
-    let fallback = read_spillover_alpn(&hello);
+    let return_if = ReturnConditions::from_hello(&hello);
     let requires_tls13 = || shared.authorizer.transport.load().requires_tls13;
     let config = match requires_tls13() {
         true => shared.identity.tls13_server_config(ClientAuth::Required, alpn),
@@ -412,7 +411,7 @@ async fn handshake_and_admit(
         port,
         origin,
         windows,
-        fallback,
+        return_if,
     };
     Ok((stream, Ok(connection)))
 }

@@ -1,7 +1,7 @@
 //! Serves an admitted connection to a TCP port: authorizes it, connects to the application, tells the client the result
 //! and relays. The application sees no connection before the client is authenticated and authorized.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use mesh::{
@@ -21,15 +21,16 @@ use super::{
     InboundState,
     access::ConnectionAttributes,
     admit::AdmissionError,
-    concurrency::{CallerClass, ConcurrencyGate, ConcurrencyPermit, Fallback, GateEntry},
+    concurrency::{CallerClass, ConcurrencyGate, ConcurrencyPermit, GateEntry},
     connection::InboundConnectionError,
     default_endpoint,
+    liveness::LivenessCheck,
 };
 use crate::http::{
     http2::ReadAheadSocket,
     rarely_ready::RarelyReady,
     relay::{TcpTrafficCounters, begin_relay, relay_streams},
-    tunnel::{ALPN_TUNNEL, FirstResponse, FirstResponseWatch, TunnelEnd, TunnelStatus, TunnelStream},
+    tunnel::{ALPN_TUNNEL, FirstResponse, FirstResponseWatch, ReturnConditions, TunnelEnd, TunnelStatus, TunnelStream},
 };
 use crate::telemetry::InboundLoadCounter;
 
@@ -60,15 +61,20 @@ pub(super) struct TunnelRequest<'a> {
     pub(super) caller: &'a SpiffeId,
     pub(super) service: Option<&'a ServiceName>,
     pub(super) origin: &'a ConnectionAttributes,
-    /// Without one, the connection passes no gate.
-    pub(super) fallback: Option<Fallback>,
+    pub(super) return_if: ReturnConditions,
     pub(super) log: &'a ConnectionLog,
 }
 
 /// What serves an authorized connection.
 enum TunnelBackend<'a> {
-    Application(TcpStream, Option<ConcurrencyPermit<'a>>),
+    Application(TcpStream, Option<TunnelCall<'a>>),
     Builtin(&'a dyn BuiltinService),
+}
+
+/// A connection that its client has opened for one call, and that counts like a request.
+struct TunnelCall<'a> {
+    permit: Option<ConcurrencyPermit<'a>>,
+    liveness: Arc<LivenessCheck>,
 }
 
 /// A client that calls a pod by its address negotiates no protocol, and reaches it whatever the state of its services.
@@ -84,7 +90,8 @@ pub(super) async fn serve_tunnel(
     load: &InboundLoadCounter,
 ) -> Result<(), InboundConnectionError> {
     let (settings, TunnelRequest { caller, origin, .. }) = (&shared.settings, request);
-    let is_limited = request.fallback.is_some() && settings.adaptive_concurrency && !shared.capacity.is_declared();
+    let is_limited =
+        request.return_if.fallback.is_some() && settings.adaptive_concurrency && !shared.capacity.is_declared();
     let gate = is_limited.then(|| shared.gate_for(origin.to));
     let called = request.service.filter(|_| is_called_by_name(shared, &stream));
     let is_blocked = || called.is_some_and(|service| shared.service_gate.is_blocked(service));
@@ -93,6 +100,7 @@ pub(super) async fn serve_tunnel(
         connected,
         Err(InboundConnectionError::Application(_)
             | InboundConnectionError::Blocked
+            | InboundConnectionError::Frozen
             | InboundConnectionError::Returned { .. })
     ) {
         load.count_request();
@@ -116,10 +124,10 @@ pub(super) async fn serve_tunnel(
             stream.flush().await?;
         }
         match backend {
-            TunnelBackend::Application(application, permit) => {
-                let admitted = permit.map(|permit| (permit, stream.watch_first_response(TunnelEnd::Server)));
+            TunnelBackend::Application(application, call) => {
+                let watched = call.map(|call| (call, stream.watch_first_response(TunnelEnd::Server)));
                 let relay = relay_streams(stream, application, settings.tunnel_idle, counters, request.log);
-                tokio::join!(relay, hold_until_response(admitted)).0.map(Some)
+                tokio::join!(relay, hold_until_response(watched)).0.map(Some)
             }
             TunnelBackend::Builtin(service) => {
                 let client = TunnelClient {
@@ -144,9 +152,14 @@ pub(super) async fn serve_tunnel(
 }
 
 /// An open connection says nothing about load, so it counts at the gate only until the application responds.
-async fn hold_until_response(admitted: Option<(ConcurrencyPermit<'_>, FirstResponseWatch)>) {
-    if let Some((permit, watch)) = admitted {
-        permit.finish(match watch.wait(false).await {
+async fn hold_until_response(watched: Option<(TunnelCall<'_>, FirstResponseWatch)>) {
+    let Some((call, watch)) = watched else { return };
+    let response = watch.wait(false).await;
+    if matches!(response, FirstResponse::Arrived) {
+        call.liveness.record_response();
+    }
+    if let Some(permit) = call.permit {
+        permit.finish(match response {
             FirstResponse::Arrived => AttemptOutcome::Succeeded,
             FirstResponse::ServerClosed => AttemptOutcome::Rejected,
             _ => AttemptOutcome::Ignored,
@@ -177,7 +190,7 @@ async fn connect_application<'a>(
         caller,
         service,
         origin,
-        fallback,
+        return_if,
         ..
     } = request;
     let authorized = shared.authorizer.authorize_connection(origin).await;
@@ -195,8 +208,19 @@ async fn connect_application<'a>(
     if let Some(builtin) = shared.builtin.get().filter(|builtin| Some(builtin.name()) == service) {
         return Ok(TunnelBackend::Builtin(&**builtin));
     }
+    let resolve = || default_endpoint::resolve(shared, origin.to, Protocol::Tcp);
+    let is_call = return_if != ReturnConditions::default();
+    let liveness = resolve()
+        .ok()
+        .filter(|_| is_call)
+        .map(|to| shared.liveness_check_for(to));
+    if let Some(liveness) = liveness.as_ref().filter(|_| return_if.is_suspect)
+        && Box::pin(liveness.is_frozen()).await
+    {
+        return Err(InboundConnectionError::Frozen);
+    }
     let is_local = caller.trust_domain() == shared.identity.trust_domain();
-    let permit = match gate.zip(fallback) {
+    let permit = match gate.zip(return_if.fallback) {
         Some((gate, fallback)) => {
             let passed = pass_gate(gate, CallerClass { is_local, fallback });
             tokio::time::timeout(GATE_WAIT_MAX, passed).await.ok().transpose()?
@@ -206,10 +230,10 @@ async fn connect_application<'a>(
     if is_blocked() {
         return Err(InboundConnectionError::Blocked);
     }
-    let to = default_endpoint::resolve(shared, origin.to, Protocol::Tcp)?;
-    let application = shared.connect_application(origin, to).await;
+    let call = liveness.map(|liveness| TunnelCall { permit, liveness });
+    let application = shared.connect_application(origin, resolve()?).await;
     application
-        .map(|application| TunnelBackend::Application(application, permit))
+        .map(|application| TunnelBackend::Application(application, call))
         .map_err(InboundConnectionError::Application)
 }
 
@@ -222,6 +246,7 @@ pub(super) async fn refuse_tunnel(stream: &mut TlsStream<ReadAheadSocket>, error
         InboundConnectionError::Application(_) | InboundConnectionError::Blocked | InboundConnectionError::Injected => {
             TunnelStatus::ApplicationDown
         }
+        InboundConnectionError::Frozen => TunnelStatus::ApplicationFrozen,
         InboundConnectionError::Denied(AdmissionError::TooManyConnections(_)) => TunnelStatus::Busy,
         InboundConnectionError::Returned { is_redirected: false } => TunnelStatus::OverCapacity,
         InboundConnectionError::Returned { is_redirected: true } => TunnelStatus::Redirected,

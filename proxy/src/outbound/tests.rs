@@ -11,6 +11,7 @@ mod entry_points;
 mod failover;
 mod failover_policy;
 mod forgery;
+mod frozen;
 mod http;
 mod internet;
 mod messages;

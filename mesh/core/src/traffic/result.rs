@@ -32,6 +32,7 @@ reasons! {
     OverCapacity = "over-capacity", "UO", "over-capacity";
     ApplicationDown = "application-down", "UF", "application-down";
     ApplicationClosing = "application-closing", "UC", "application-down";
+    ApplicationFrozen = "application-frozen", "UF", "application-down";
     ApplicationBrokeOff = "application-broke-off", "UC", "broken-off";
     OverLimit = "over-limit", "RL", "over-limit";
     RefusedByProvider = "refused-by-provider", "UAEX", "denied";
@@ -85,8 +86,11 @@ impl Reason {
     /// that, because its proxy removes the header.
     #[must_use]
     pub fn is_unprocessed(self) -> bool {
-        use Reason::{ApplicationClosing, ApplicationDown, NotServed, OverCapacity};
-        matches!(self, ApplicationDown | ApplicationClosing | NotServed | OverCapacity)
+        use Reason::{ApplicationClosing, ApplicationDown, ApplicationFrozen, NotServed, OverCapacity};
+        matches!(
+            self,
+            ApplicationDown | ApplicationClosing | ApplicationFrozen | NotServed | OverCapacity
+        )
     }
 
     /// Whether a policy or a rate limit rejected the client.
@@ -105,7 +109,7 @@ pub enum AttemptOutcome {
     Succeeded,
     /// A server error in HTTP or gRPC, or a response that was cut off.
     Failed,
-    /// The client disconnected or a timeout expired before the end of the response.
+    /// The client disconnected or a timeout expired before the end of the response, or the application was found frozen.
     Abandoned,
     /// The server's proxy was at capacity and returned the request unprocessed.
     Shed,
@@ -130,6 +134,7 @@ impl RequestResult {
     pub fn outcome(self) -> AttemptOutcome {
         match (self.reason, self.status, self.grpc) {
             (Some(Reason::OverCapacity), ..) => AttemptOutcome::Shed,
+            (Some(Reason::ApplicationFrozen), ..) => AttemptOutcome::Abandoned,
             // Ejection deals with an application that cannot be reached.
             (Some(reason), ..) if reason.is_unprocessed() || reason.is_denial() => AttemptOutcome::Ignored,
             (None, 503, _) | (None, _, Some(8 | 14)) => AttemptOutcome::Rejected,

@@ -165,6 +165,14 @@ impl RetryState {
         }
     }
 
+    /// Whether the next attempt goes to an application that may be frozen, and could go elsewhere instead.
+    pub(crate) fn may_return_if_frozen(&mut self, balancer: &LoadBalancer, endpoint: &Arc<RouteEndpoint>) -> bool {
+        endpoint.sampler.stall.is_suspect()
+            && !endpoint.endpoint().is_direct()
+            && self.picked.is_empty()
+            && self.sequence.has_alternative_to(balancer, endpoint)
+    }
+
     /// Tells the proxy of `endpoint` whether the request is a repetition, and where it will go if it is shed.
     pub(crate) fn announce_attempt(&self, balancer: &LoadBalancer, endpoint: &RouteEndpoint, call: &mut ProxyRequest) {
         if self.sequence.maybe_processed {

@@ -13,13 +13,21 @@ use super::request_target::make_uri_absolute;
 use crate::{
     http::{
         call::ProxyRequest,
-        headers::{self, CLIENT_CERT, GUEST, REASON, REQUEST_ID, RETRY, SPILLOVER, UPGRADE_AFTER_BODY},
+        headers::{self, CLIENT_CERT, GUEST, REASON, REQUEST_ID, RETRY, SPILLOVER, SUSPECT, UPGRADE_AFTER_BODY},
     },
     outbound::local_reply::OutboundError,
 };
 
 /// Headers that an application may not set.
-static PROXY_HEADERS: [HeaderName; 6] = [CLIENT_CERT, GUEST, REASON, RETRY, SPILLOVER, UPGRADE_AFTER_BODY];
+static PROXY_HEADERS: [HeaderName; 7] = [
+    CLIENT_CERT,
+    GUEST,
+    REASON,
+    RETRY,
+    SPILLOVER,
+    SUSPECT,
+    UPGRADE_AFTER_BODY,
+];
 
 /// Validates the request and rewrites its headers for forwarding.
 pub(crate) fn prepare_request(

@@ -32,6 +32,8 @@ const IDLE_TIME: Duration = Duration::from_secs(300);
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 /// How often the outcomes of a route without trouble are prepared for the next heartbeat.
 const SHARING_INTERVAL: Duration = Duration::from_secs(1);
+/// An endpoint is not suspect for this long after a success. That spans several updates, so that none is missed.
+const PROVEN_TIME: Duration = Duration::from_secs(1);
 
 /// What a route is built from: for each tier its steering, problem, overflow rank and whether its errors are shared.
 type TierDecisions = (TierSteering, Option<DegradedCause>, Option<u8>, bool);
@@ -108,7 +110,10 @@ impl RouteSteering {
     /// Forgets all outcomes and diversions.
     pub(crate) fn reset(&mut self, now: MonotonicTime) {
         self.controller.reset(now);
-        self.samplers.values().for_each(|it| it.stall.set_timeouts(None));
+        for sampler in self.samplers.values() {
+            sampler.stall.set_timeouts(None);
+            sampler.stall.set_suspect(false);
+        }
         self.is_changed = true;
     }
 
@@ -225,7 +230,12 @@ impl RouteSteering {
                 .controller
                 .stall_timeouts(&upstream.endpoint.id)
                 .filter(|_| is_left);
-            endpoint.sampler.stall.set_timeouts(timeouts);
+            let OutcomeSampler { stall, window, .. } = &*endpoint.sampler;
+            stall.set_timeouts(timeouts);
+            // The suspicion outlasts an ejection, which ends without any sign from the application.
+            if is_left || stall.is_suspect() {
+                stall.set_suspect(!window.lock().has_succeeded_since(now.saturating_sub(PROVEN_TIME)));
+            }
         }
     }
 

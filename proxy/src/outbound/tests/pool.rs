@@ -101,10 +101,12 @@ async fn post_that_crosses_the_retirement_of_its_connection_is_sent_again() {
 /// Starts an HTTP/2 server that allows four streams per connection, counts connections, and never ends a response.
 pub(super) async fn start_stream_limited_server(world: &ProxyTestMesh) -> TestApplication {
     let application = world.start_custom_application(|stream, connections| async move {
-        connections.fetch_add(1, Ordering::Relaxed);
         let mut builder = h2::server::Builder::new();
         let handshake = builder.max_concurrent_streams(4).handshake::<_, bytes::Bytes>(stream);
-        let (mut connection, mut streams) = (handshake.await.unwrap(), Vec::new());
+        // The proxy's liveness check has none.
+        let Ok(mut connection) = handshake.await else { return };
+        connections.fetch_add(1, Ordering::Relaxed);
+        let mut streams = Vec::new();
         while let Some(Ok((_, mut respond))) = connection.accept().await {
             streams.push(respond.send_response(http::Response::new(()), false));
         }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Starts a client to which a busy machine does not make an endpoint's proxy look dead.
-fn start_patient_client(world: &mut ProxyTestMesh, tries_max: u32) -> OutboundProxy {
+pub(super) fn start_patient_client(world: &mut ProxyTestMesh, tries_max: u32) -> OutboundProxy {
     let mut settings = ProxyTestMesh::outbound_config();
     (settings.silence, settings.silence_max) = (TEST_TIMEOUT, TEST_TIMEOUT * 4);
     (settings.tries_max, settings.connect_timeout) = (tries_max, TEST_TIMEOUT);

@@ -36,7 +36,10 @@ pub(super) fn start_db_client(world: &mut ProxyTestMesh) -> (OutboundProxy, Sock
     start_db_client_with(world, ProxyTestMesh::outbound_config())
 }
 
-fn start_db_client_with(world: &mut ProxyTestMesh, mut settings: OutboundConfig) -> (OutboundProxy, SocketAddr) {
+pub(super) fn start_db_client_with(
+    world: &mut ProxyTestMesh,
+    mut settings: OutboundConfig,
+) -> (OutboundProxy, SocketAddr) {
     settings.tunnel_silence_max = world.tunnel_silence_max;
     settings.upstreams = vec![UpstreamListenerConfig {
         listen: ([127, 0, 0, 1], 0).into(),

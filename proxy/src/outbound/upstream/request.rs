@@ -110,8 +110,9 @@ impl UpstreamResponse {
             AttemptOutcome::Rejected if sampling == Sampling::Queued => AttemptOutcome::Shed,
             outcome => outcome,
         };
-        if outcome == AttemptOutcome::Shed || self.head.status == StatusCode::TOO_MANY_REQUESTS {
-            // A full replica has no queue here, and must not look like the best one.
+        let is_returned = outcome == AttemptOutcome::Shed || self.result.reason == Some(Reason::ApplicationFrozen);
+        if is_returned || self.head.status == StatusCode::TOO_MANY_REQUESTS {
+            // A full or frozen replica has no queue here, and must not look like the best one.
             self.guards.1.record_latency(Duration::MAX);
         }
         if outcome == AttemptOutcome::Succeeded {

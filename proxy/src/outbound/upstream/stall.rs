@@ -11,6 +11,8 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) struct StallSignal {
     /// Whether `timeouts` has any, so that requests to a healthy endpoint take no lock.
     is_stalled: AtomicBool,
+    /// It is or was ejected or diverted, and serves no requests. Its application may be frozen.
+    is_suspect: AtomicBool,
     /// A leaf lock.
     timeouts: Mutex<StallTimeouts>,
     changed: Notify,
@@ -28,6 +30,14 @@ impl StallSignal {
 
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_suspect(&self, is_suspect: bool) {
+        self.is_suspect.store(is_suspect, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Ordering::Relaxed)
     }
 
     /// Returns once the timeout for a kind of request has passed since `began`. That is checked whenever the timeouts are

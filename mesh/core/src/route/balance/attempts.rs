@@ -178,6 +178,24 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.alternative.is_some()
     }
 
+    /// Whether the request has somewhere to go if `next` returns the attempt that it is about to get.
+    #[doc(hidden)]
+    pub fn has_alternative_to(&mut self, balancer: &LoadBalancer<E>, next: &Arc<E>) -> bool {
+        if self.last_resort.is_some() && !self.maybe_processed {
+            return true;
+        }
+        if self.attempts_left() <= 1 || self.is_queued() {
+            return false;
+        }
+
+        // A pick would use up a turn of round robin.
+        let tried: Vec<_> = self.tried.iter().chain([next]).cloned().collect();
+        let avoid = self.avoidance(balancer, &tried[0], RetryEndpointExclusion::Nothing);
+        let is_untried = |other: &E| !tried.iter().any(|it| it.is_same_endpoint(other));
+        let mut others = balancer.all_endpoints();
+        others.any(|it| is_untried(it) && avoid.allows(&**it, &tried) && balancer.is_in_use(it))
+    }
+
     /// Keeps further attempts in the region of the first.
     pub fn stay_in_region(&mut self) {
         self.stays_in_region = Some(true);

@@ -245,7 +245,7 @@ impl Judge<'_> {
             let may_be_lost = wait > STALL_TIME_MIN || self.is_on_trial || sample.outcome == AttemptOutcome::Abandoned;
             let silences = || silences.get_or_init(|| Silences::new(window, self));
             let due = since + usual.map_or(Duration::ZERO, |usual| usual.typical);
-            if may_be_lost && self.is_stalled(sample, usual, silences()) {
+            if may_be_lost && (self.is_stalled(sample, usual, silences()) || sample.is_frozen) {
                 count(self.now.saturating_sub(due), |it| &mut it.stalled);
                 stalled.push(sample);
             } else if sample.outcome == AttemptOutcome::InFlight && self.now > due && !wait.is_zero() {

@@ -38,6 +38,8 @@ pub(crate) struct Sample {
     /// The application responded with a client error, or its proxy denied the request.
     pub(crate) is_refused: bool,
     pub(crate) is_redirect: bool,
+    /// The server's proxy returned it because the application is frozen. It is stalled, however short its wait was.
+    pub(crate) is_frozen: bool,
     /// It serves a guest of this region, and gets only the room that the services below have to spare.
     pub(crate) is_guest: bool,
 }
@@ -68,11 +70,13 @@ impl SampleId {
         self.sample.is_learned = true;
     }
 
-    /// Notes a client error, a redirect or a denial, which counts only in comparison with other endpoints.
+    /// Notes what the outcome leaves out: a frozen application, or a client error, a redirect or a denial, which counts only
+    /// in comparison with other endpoints.
     #[doc(hidden)]
     pub fn record_result(&mut self, result: RequestResult) {
         self.sample.is_refused = result.is_client_error() || result.reason.is_some_and(Reason::is_denial);
         self.sample.is_redirect = result.is_redirect();
+        self.sample.is_frozen = result.reason == Some(Reason::ApplicationFrozen);
     }
 
     fn end_wait(&mut self, now: MonotonicTime) {
@@ -101,6 +105,7 @@ impl OutcomeWindow {
             is_learned: false,
             is_refused: false,
             is_redirect: false,
+            is_frozen: false,
             is_guest: false,
         })
     }
@@ -136,6 +141,14 @@ impl OutcomeWindow {
             Some(sample) => *sample = id.sample,
             None => drop(self.push(id.sample)),
         }
+    }
+
+    /// Whether an attempt has succeeded after `time`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_succeeded_since(&self, time: MonotonicTime) -> bool {
+        let mut latest_first = self.samples.iter().rev();
+        latest_first.any(|sample| sample.outcome == AttemptOutcome::Succeeded && sample.updated > time)
     }
 
     fn push(&mut self, sample: Sample) -> SampleId {

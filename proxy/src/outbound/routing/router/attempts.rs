@@ -15,7 +15,7 @@ use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
-        headers::{GUEST, SPILLOVER},
+        headers::{GUEST, SPILLOVER, SUSPECT},
         mux::UNREAD_BYTES_MAX,
     },
     outbound::{
@@ -115,7 +115,17 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             self.log_attempt(&endpoint);
             self.announce_deadline(call);
             self.attempts.announce_attempt(&route.balancer, &endpoint, call);
+            // A hedge needs no return, and would take the header to another endpoint.
+            let is_suspect =
+                self.attempts.may_return_if_frozen(&route.balancer, &endpoint) && self.hedge_delay(call).is_none();
+            if is_suspect {
+                call.head.headers.insert(SUSPECT, HeaderValue::from_static("1"));
+                self.body.set_limit(UNREAD_BYTES_MAX);
+            }
             let result = self.attempt(&mut endpoint, call, began, respond).await;
+            if is_suspect {
+                call.head.headers.remove(SUSPECT);
+            }
             let Some(retries) = self.on_result(endpoint, result, began)? else {
                 break;
             };

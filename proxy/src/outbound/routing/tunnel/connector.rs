@@ -25,7 +25,7 @@ use crate::{
     http::{
         body::ReadBody,
         error::is_certificate_rejection,
-        tunnel::{ALPN_TUNNEL_CLIENT, TunnelEnd, TunnelStatus, TunnelStream, TunnelTransport, spillover_alpn},
+        tunnel::{ALPN_TUNNEL_CLIENT, ReturnConditions, TunnelEnd, TunnelStatus, TunnelStream, TunnelTransport},
     },
     outbound::{
         local_reply::OutboundError,
@@ -163,13 +163,18 @@ impl<'a> TunnelConnector<'a> {
         ))
     }
 
+    fn choose_return_conditions(&mut self, endpoint: &Arc<RouteEndpoint>) -> ReturnConditions {
+        let (balancer, sequence) = (&self.route.balancer, &self.attempts.sequence);
+        let passes_gate = sequence.offers_spillover || sequence.is_queued();
+        ReturnConditions {
+            fallback: passes_gate.then(|| sequence.fallback(balancer, endpoint)),
+            is_suspect: self.expects_response && self.attempts.may_return_if_frozen(balancer, endpoint),
+        }
+    }
+
     async fn dial_endpoint(&mut self, endpoint: Arc<RouteEndpoint>) -> Option<EndpointTunnel> {
-        let sequence = &mut self.attempts.sequence;
-        let alpn = match sequence.offers_spillover || sequence.is_queued() {
-            true => spillover_alpn(sequence.fallback(&self.route.balancer, &endpoint)),
-            false => ALPN_TUNNEL_CLIENT,
-        };
-        sequence.tried.push(Arc::clone(&endpoint));
+        let alpn = self.choose_return_conditions(&endpoint).alpn();
+        self.attempts.sequence.tried.push(Arc::clone(&endpoint));
         let began = self.shared.health.started.elapsed();
         let in_flight = endpoint.upstream.stats.begin_request();
         let may_redial = self.route.fallbacks.is_empty() && self.attempts.sequence.max > 1;
@@ -300,6 +305,10 @@ impl<'a> TunnelConnector<'a> {
                     self.record_returned(&mut tunnel, status == TunnelStatus::Redirected);
                     ("its application is over capacity".to_owned(), true)
                 }
+                Ok(TunnelStatus::ApplicationFrozen) => {
+                    self.record_frozen(&mut tunnel);
+                    ("its application is frozen".to_owned(), true)
+                }
                 Ok(TunnelStatus::Denied) => {
                     let result = describe_refusal(StatusCode::FORBIDDEN, Reason::AccessDenied);
                     tunnel.sample.iter_mut().for_each(|it| it.id.record_result(result));
@@ -328,7 +337,15 @@ impl<'a> TunnelConnector<'a> {
         }
     }
 
-    /// Records that the server's proxy has returned the connection unread.
+    fn record_frozen(&mut self, tunnel: &mut EndpointTunnel) {
+        let result = describe_refusal(StatusCode::SERVICE_UNAVAILABLE, Reason::ApplicationFrozen);
+        self.attempts.sequence.record_failure(AttemptFailure::Unprocessed);
+        tunnel.in_flight.record_latency(Duration::MAX);
+        tunnel.sample.iter_mut().for_each(|it| it.id.record_result(result));
+        SampledAttempt::finish(&mut tunnel.sample, result.outcome());
+    }
+
+    /// Records that the server's proxy has returned the connection unread, for lack of room.
     fn record_returned(&mut self, tunnel: &mut EndpointTunnel, is_redirected: bool) {
         let sequence = &mut self.attempts.sequence;
         sequence.was_redirected |= is_redirected;

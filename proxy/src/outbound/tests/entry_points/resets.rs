@@ -22,7 +22,12 @@ impl ManualServer {
         let (sender, accepted) = mpsc::channel(16);
         let application = world.start_custom_application(move |stream, _| {
             let sender = sender.clone();
-            async move { drop(sender.send(stream).await) }
+            async move {
+                // The proxy's liveness check sends nothing.
+                if let Ok(1..) = stream.peek(&mut [0]).await {
+                    drop(sender.send(stream).await);
+                }
+            }
         });
         let application = application.await;
         Self { application, accepted }

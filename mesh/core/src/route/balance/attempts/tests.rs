@@ -325,3 +325,32 @@ fn request_that_finds_another_region_down_may_return_to_its_own() {
         assert_eq!(third_endpoint(&mesh, &[], attempts), "eu-b-1");
     }
 }
+
+/// Whether an attempt to the first endpoint of `endpoints` could be returned, after `prepare` has set up the request.
+fn has_alternative(endpoints: &str, prepare: impl Fn(&mut Sequence, &[Arc<SimulatedEndpoint>])) -> bool {
+    let balancer = build_mesh_balancer(&TestMesh::new(endpoints), &[]);
+    let (all, mut sequence) = (Vec::from_iter(balancer.all_endpoints().cloned()), three_attempts());
+    prepare(&mut sequence, &all);
+    sequence.has_alternative_to(&balancer, &all[0])
+}
+
+#[test]
+fn attempt_is_returned_only_if_the_request_can_go_elsewhere() {
+    assert!(has_alternative("eu-a us-a", |_, _| {}));
+    assert!(!has_alternative("eu-a", |_, _| {}));
+    assert!(!has_alternative("eu-a us-a", |sequence, _| sequence.max = 1));
+    assert!(!has_alternative("eu-a us-a", |sequence, _| sequence.stay_in_region()));
+    assert!(!has_alternative("eu-a us-a", |sequence, all| {
+        sequence.tried.push(Arc::clone(&all[1]));
+        lose(sequence);
+    }));
+}
+
+#[test]
+fn full_endpoint_is_an_alternative_for_the_request_that_it_has_shed() {
+    assert!(has_alternative("eu-a us-a", |sequence, all| {
+        sequence.offers_spillover = true;
+        sequence.tried.push(Arc::clone(&all[1]));
+        sequence.record_response(refusal(Reason::OverCapacity), || true);
+    }));
+}
