@@ -225,7 +225,11 @@ fn is_hundred_percent(field: &SpecField<'_>) -> bool {
 fn read_response_header(item: &SpecField<'_>) -> Option<(HeaderName, HeaderValue)> {
     let header = item.get("header");
     item.skip_keys(&["append", "append_action"]);
-    Some((header.get("key").parse()?, header.get("value").parse()?))
+    let (name, value) = (header.get("key").parse()?, header.get("value"));
+    Some((
+        name,
+        value.ok_or_reject(HeaderValue::from_bytes(value.text()?.as_bytes()))?,
+    ))
 }
 
 /// Inserts a limit into the descriptor tree at the path `entries`.

@@ -360,3 +360,12 @@ fn limit_for_an_escaped_path_counts_all_its_spellings() {
         assert_eq!(count_admitted(&objects, requests), [2, 0, 0, 5], "{key}");
     }
 }
+
+#[test]
+fn response_header_need_not_be_ascii() {
+    let header = json!({"header": {"key": "x-limited-in", "value": "Zürich"}});
+    let config = json!({"token_bucket": build_token_bucket(3), "response_headers_to_add": [header]});
+    let filter = build_envoy_filter("local", json!([build_insert_patch(build_local_config(config))]));
+    assert_eq!(collect_findings(&filter), [""; 0]);
+    assert_eq!(count_admitted(&[filter], [("GET", "/", "")]), [3]);
+}
