@@ -367,4 +367,9 @@ impl InboundProxy {
     pub(crate) fn set_draining(&self, is_draining: bool) {
         self.shared.is_draining.store(is_draining, Ordering::Relaxed);
     }
+
+    #[cfg(test)]
+    pub(crate) fn can_check_liveness(&self, application: SocketAddr) -> bool {
+        self.shared.liveness_check_for(application).is_calibrated()
+    }
 }

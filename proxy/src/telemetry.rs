@@ -427,7 +427,7 @@ fn own_report_destination(service: &ServiceName) -> TrafficCallee {
 /// A request's arrival time and original HTTP version.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestArrival {
-    at: Instant,
+    pub(crate) at: Instant,
     version: Version,
 }
 

@@ -177,6 +177,7 @@ impl InboundHandler {
             }
         }
         let _permit = permit;
+        self.application.liveness.record_delivery(arrival.at);
         let is_guest = slot.as_ref().is_some_and(ConcurrencyPermit::is_guest);
         let delivery = Delivery {
             arrival,
@@ -278,7 +279,7 @@ impl InboundHandler {
         delivery: Delivery<'_>,
         mut head: response::Parts,
     ) -> response::Parts {
-        self.application.liveness.record_response();
+        self.application.liveness.record_response(delivery.arrival.at);
         headers::remove_rare_header(&mut head.headers, &REASON);
         let mut outcome = headers::read_result(&head, call.is_grpc).outcome();
         if outcome != AttemptOutcome::Succeeded && self.mark_if_given_up(delivery.arrival, &mut head) {

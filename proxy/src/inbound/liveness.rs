@@ -1,33 +1,30 @@
 //! Finds out whether an application's process is frozen, without sending it a request. The kernel accepts connections and
 //! data for a frozen process, so a request that it is given can be neither served nor sent elsewhere.
 //!
-//! The check opens a connection and closes its sending side. A running server then closes its own, unless it speaks first.
+//! The check opens a connection and closes its sending side. Most servers then close their own, unless they speak first.
+//! Some do so late or never, so a check in the background first *calibrates* the port.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::runtime::{ExitPolicy, TaskSupervisor, clock};
+use parking_lot::Mutex;
 use tokio::{
     io::{self, AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
-    sync::Mutex,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 /// A running server needs about a millisecond. One that needs this long would also respond late.
 const REACTION_TIMEOUT: Duration = Duration::from_millis(100);
-/// It passes in steps, because this proxy may be paused too.
+/// Stricter, so that a server that has passed it does not fail later checks by chance.
+const CALIBRATION_TIMEOUT: Duration = Duration::from_millis(50);
+/// A timeout passes in steps, because this proxy may be paused too.
 const TIMEOUT_STEPS: u32 = 10;
-/// The first check delays no request, so it can wait for an application that is busy.
-const CALIBRATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// An application that has responded within this time is running, even if it is too busy for a new connection.
-const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
+/// The pause after a failed calibration. It doubles each time, because such a server may never close the connection.
+const CALIBRATION_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// A server with few workers accepts nothing while they are busy. That may last twice as long as its last response took,
+/// and at least this long.
+const BUSY_TIME_MIN: Duration = Duration::from_secs(1);
 
 pub(super) const FROZEN_MESSAGE: &str = "the application is frozen: it does not react to a new connection";
 
@@ -35,36 +32,59 @@ pub(super) const FROZEN_MESSAGE: &str = "the application is frozen: it does not 
 pub(crate) struct LivenessCheck {
     address: SocketAddr,
     tasks: TaskSupervisor,
-    origin: Instant,
-    /// The last response, in milliseconds since `origin`.
-    responded_ms: AtomicU64,
-    has_calibration_begun: AtomicBool,
-    /// The application has reacted to a check. Some servers never do, and must not count as frozen.
-    is_calibrated: AtomicBool,
+    /// A leaf lock.
+    state: Mutex<LivenessState>,
     /// When the last check ended, and whether the application reacted. Held during a check, so that requests share it.
-    last_check: Mutex<Option<(Instant, bool)>>,
+    last_check: tokio::sync::Mutex<Option<(Instant, bool)>>,
+}
+
+struct LivenessState {
+    busy_time: Duration,
+    /// Until then, the application is not frozen, whatever a check would say.
+    busy_until: Instant,
+    /// It has been given no request since its last response.
+    is_idle: bool,
+    is_calibrated: bool,
+    /// The first response from this time on starts a calibration.
+    calibrate_at: Option<Instant>,
+    calibration_pause: Duration,
 }
 
 impl LivenessCheck {
     pub(super) fn new(address: SocketAddr, tasks: TaskSupervisor) -> Arc<Self> {
+        let state = LivenessState {
+            busy_time: BUSY_TIME_MIN,
+            busy_until: clock::now(),
+            is_idle: true,
+            is_calibrated: false,
+            calibrate_at: Some(clock::now()),
+            calibration_pause: CALIBRATION_PAUSE_MIN,
+        };
         Arc::new(Self {
             address,
             tasks,
-            origin: clock::now(),
-            responded_ms: AtomicU64::new(0),
-            has_calibration_begun: AtomicBool::new(false),
-            is_calibrated: AtomicBool::new(false),
-            last_check: Mutex::default(),
+            state: Mutex::new(state),
+            last_check: tokio::sync::Mutex::default(),
         })
     }
 
-    /// The first response starts a check in the background, which shows whether later ones can be trusted.
-    pub(super) fn record_response(self: &Arc<Self>) {
-        let now_ms = u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.responded_ms.store(now_ms, Ordering::Relaxed);
+    /// Only the first request after a response counts, or steady traffic would make a frozen application look busy.
+    pub(super) fn record_delivery(&self, arrived: Instant) {
+        let mut state = self.state.lock();
+        if std::mem::take(&mut state.is_idle) {
+            state.busy_until = state.busy_until.max(arrived + state.busy_time);
+        }
+    }
 
-        let has_begun = &self.has_calibration_begun;
-        if !has_begun.load(Ordering::Relaxed) && !has_begun.swap(true, Ordering::Relaxed) {
+    /// Records the response to a request that arrived at this time.
+    pub(super) fn record_response(self: &Arc<Self>, arrived: Instant) {
+        let (now, mut state) = (clock::now(), self.state.lock());
+        state.busy_time = BUSY_TIME_MIN.max((now - arrived) * 2);
+        (state.busy_until, state.is_idle) = (now + state.busy_time, true);
+        let is_due = state.calibrate_at.take_if(|at| now >= *at).is_some();
+        drop(state);
+
+        if is_due {
             let calibrate = Arc::clone(self).calibrate();
             self.tasks
                 .spawn_until_shutdown("liveness-check", ExitPolicy::Ignore, calibrate);
@@ -72,21 +92,29 @@ impl LivenessCheck {
     }
 
     async fn calibrate(self: Arc<Self>) {
-        match timeout(CALIBRATION_TIMEOUT, wait_for_reaction(self.address)).await {
-            Ok(Ok(())) => self.is_calibrated.store(true, Ordering::Relaxed),
-            // The application has stopped meanwhile.
-            Ok(Err(_)) => self.has_calibration_begun.store(false, Ordering::Relaxed),
-            Err(_) => tracing::debug!(address = %self.address, "application ignores liveness checks"),
-        }
+        let has_reacted = matches!(check_port(self.address, CALIBRATION_TIMEOUT).await, Ok(true));
+        let mut state = self.state.lock();
+        state.is_calibrated = has_reacted;
+        state.calibrate_at = (!has_reacted).then(|| clock::now() + state.calibration_pause);
+        state.calibration_pause = match has_reacted {
+            true => CALIBRATION_PAUSE_MIN,
+            false => state.calibration_pause * 2,
+        };
     }
 
     /// Cancel safe.
     pub(super) async fn is_frozen(&self) -> bool {
-        let may_be_frozen = || {
-            let responded = Duration::from_millis(self.responded_ms.load(Ordering::Relaxed));
-            self.is_calibrated.load(Ordering::Relaxed) && self.origin.elapsed() > responded + RESPONSE_AGE_MAX
-        };
-        may_be_frozen() && !self.reacts().await && may_be_frozen()
+        let is_frozen = self.may_be_frozen() && !self.reacts().await && self.may_be_frozen();
+        if is_frozen {
+            // Another server may have taken over the port. That shows if it ever responds.
+            self.state.lock().calibrate_at.get_or_insert_with(clock::now);
+        }
+        is_frozen
+    }
+
+    fn may_be_frozen(&self) -> bool {
+        let state = self.state.lock();
+        state.is_calibrated && clock::now() > state.busy_until
     }
 
     async fn reacts(&self) -> bool {
@@ -96,104 +124,39 @@ impl LivenessCheck {
             return has_reacted;
         }
 
-        let deadline = async {
-            for _ in 0..TIMEOUT_STEPS {
-                sleep(REACTION_TIMEOUT / TIMEOUT_STEPS).await;
-            }
-        };
-        let has_reacted = tokio::select! {
-            biased; // A reaction wins over the deadline.
-            // A refusal counts too. The delivery that follows reports it.
-            _ = wait_for_reaction(self.address) => true,
-            () = deadline => false,
-        };
+        // The delivery that follows reports an application that is down.
+        let has_reacted = check_port(self.address, REACTION_TIMEOUT).await.unwrap_or(true);
         *last_check = Some((clock::now(), has_reacted));
         has_reacted
     }
+
+    #[cfg(test)]
+    pub(crate) fn is_calibrated(&self) -> bool {
+        self.state.lock().is_calibrated
+    }
 }
 
-/// Fails only if the connection cannot be opened.
-async fn wait_for_reaction(address: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect(address).await?;
-    if stream.shutdown().await.is_ok() {
-        // A byte, the end and a reset are all reactions.
-        let _ = stream.read_u8().await;
+/// Whether the server reacts in time. Fails only if the connection cannot be opened.
+async fn check_port(address: SocketAddr, limit: Duration) -> io::Result<bool> {
+    let reaction = async {
+        let mut stream = TcpStream::connect(address).await?;
+        if stream.shutdown().await.is_ok() {
+            // A byte, the end and a reset are all reactions.
+            let _ = stream.read_u8().await;
+        }
+        Ok(true)
+    };
+    let deadline = async {
+        for _ in 0..TIMEOUT_STEPS {
+            sleep(limit / TIMEOUT_STEPS).await;
+        }
+    };
+    tokio::select! {
+        biased; // A reaction wins over the deadline.
+        result = reaction => result,
+        () = deadline => Ok(false),
     }
-    Ok(())
 }
 
 #[cfg(test)]
-mod tests {
-    use futures_util::{FutureExt, future::join_all};
-    use tokio::{net::TcpListener, time::advance};
-
-    use super::*;
-    use crate::testing::eventually;
-
-    /// Returns the server's side of the first check.
-    async fn begin_calibration() -> (Arc<LivenessCheck>, TcpListener, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let check = LivenessCheck::new(listener.local_addr().unwrap(), TaskSupervisor::default());
-        check.record_response();
-        let (mut stream, _) = listener.accept().await.unwrap();
-        assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "a check sends nothing");
-        (check, listener, stream)
-    }
-
-    async fn wait_until_calibrated(check: &LivenessCheck) {
-        eventually("calibration", async || check.is_calibrated.load(Ordering::Relaxed)).await;
-    }
-
-    async fn let_last_response_age() {
-        tokio::time::pause();
-        advance(RESPONSE_AGE_MAX * 2).await;
-        tokio::time::resume();
-    }
-
-    #[tokio::test]
-    async fn requests_share_the_check_of_a_frozen_application() {
-        let (check, listener, first) = begin_calibration().await;
-        drop(first);
-        wait_until_calibrated(&check).await;
-        let_last_response_age().await;
-
-        assert_eq!(join_all((0..20).map(|_| check.is_frozen())).await, [true; 20]);
-        assert!(check.is_frozen().await);
-        let listener = listener.into_std().unwrap();
-        let checks = std::iter::from_fn(|| listener.accept().ok()).count();
-        assert_eq!(checks, 2, "only the later request needs a new check");
-    }
-
-    #[tokio::test]
-    async fn server_that_never_reacts_is_not_frozen() {
-        let (check, _listener, _first) = begin_calibration().await;
-        let_last_response_age().await;
-        assert_eq!(check.is_frozen().now_or_never(), Some(false));
-    }
-
-    #[tokio::test]
-    async fn server_that_responds_to_others_is_not_frozen() {
-        let (check, listener, mut first) = begin_calibration().await;
-        first.write_all(b"220 a greeting is a reaction\r\n").await.unwrap();
-        wait_until_calibrated(&check).await;
-        let_last_response_age().await;
-
-        let respond_during_check = async {
-            let ignored = listener.accept().await;
-            tokio::time::pause();
-            check.record_response();
-            ignored
-        };
-        assert!(!tokio::join!(check.is_frozen(), respond_during_check).0);
-        assert_eq!(check.is_frozen().now_or_never(), Some(false));
-    }
-
-    #[tokio::test]
-    async fn server_that_is_down_is_not_frozen() {
-        let (check, listener, first) = begin_calibration().await;
-        drop((listener, first));
-        wait_until_calibrated(&check).await;
-        let_last_response_age().await;
-        assert!(!check.is_frozen().await);
-    }
-}
+mod tests;

@@ -8,6 +8,7 @@ use mesh::{
     identity::SpiffeId,
     model::{Protocol, ServiceName},
     route::outcome::{AttemptOutcome, RequestKind},
+    runtime::clock,
     telemetry::{ConnectionEnd, ConnectionLog},
 };
 use tokio::{
@@ -154,9 +155,11 @@ pub(super) async fn serve_tunnel(
 /// An open connection says nothing about load, so it counts at the gate only until the application responds.
 async fn hold_until_response(watched: Option<(TunnelCall<'_>, FirstResponseWatch)>) {
     let Some((call, watch)) = watched else { return };
+    let began = clock::now();
+    call.liveness.record_delivery(began);
     let response = watch.wait(false).await;
     if matches!(response, FirstResponse::Arrived) {
-        call.liveness.record_response();
+        call.liveness.record_response(began);
     }
     if let Some(permit) = call.permit {
         permit.finish(match response {

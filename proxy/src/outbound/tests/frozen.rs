@@ -19,7 +19,10 @@ use super::{
     tcp_failover::start_db_client_with,
     traffic_policy::{build_destination_rule, build_test_object},
 };
-use crate::testing::{ProxyTestMesh, TestApplication, eventually, send_raw_request, send_test_request};
+use crate::{
+    inbound::InboundProxy,
+    testing::{ProxyTestMesh, TestApplication, eventually, send_raw_request, send_test_request},
+};
 
 /// The time between the calls that discover a freeze, and how many liveness checks each phase of a test waits for.
 struct Pace(Duration, u64);
@@ -34,10 +37,12 @@ struct FreezableApplication {
     /// Counts the empty connections that it gets.
     application: TestApplication,
     is_frozen: watch::Sender<bool>,
+    proxy: InboundProxy,
 }
 
 impl FreezableApplication {
-    async fn start(world: &ProxyTestMesh, inner: TestApplication) -> Self {
+    /// Adds it as an endpoint of `service` in `eu`.
+    async fn start(world: &mut ProxyTestMesh, service: &str, inner: TestApplication) -> Self {
         let (is_frozen, state) = watch::channel(false);
         let application = world.start_custom_application(move |mut stream, checks| {
             let mut state = state.clone();
@@ -63,7 +68,14 @@ impl FreezableApplication {
             }
         });
         let application = application.await;
-        Self { application, is_frozen }
+        let proxy = world
+            .start_workload("ep-home", service, "eu", application.clone())
+            .inbound;
+        Self {
+            application,
+            is_frozen,
+            proxy,
+        }
     }
 
     fn checks(&self) -> u64 {
@@ -73,7 +85,7 @@ impl FreezableApplication {
     /// Freezes it under traffic. Once the client suspects that, no call may be lost. Then the traffic must return.
     /// `call` returns the name of the application that has served it; this one is `home`.
     async fn assert_no_probe_is_lost(&self, Pace(gap, checks): Pace, call: impl AsyncFn() -> String) {
-        let is_calibrated = async || call().await == "home" && self.checks() > 0;
+        let is_calibrated = async || call().await == "home" && self.proxy.can_check_liveness(self.application.address);
         eventually("the application has passed a check", is_calibrated).await;
         let checks_before = self.checks();
         self.is_frozen.send_replace(true);
@@ -123,8 +135,8 @@ async fn post(proxy: SocketAddr, host: &str, bytes: usize) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_region_loses_no_probe_over_http2() {
     let mut world = ProxyTestMesh::new();
-    let home = FreezableApplication::start(&world, world.start_application("home").await).await;
-    world.start_workload("ep-eu", "grpc.shop", "eu", home.application.clone());
+    let home = world.start_application("home").await;
+    let home = FreezableApplication::start(&mut world, "grpc.shop", home).await;
     let standby = world.start_application("standby").await;
     let standby = world.start_workload("ep-us", "grpc.shop", "us", standby);
     let gateway = world.start_gateway(vec![standby.endpoint]).await;
@@ -138,8 +150,8 @@ async fn frozen_region_loses_no_probe_over_http2() {
 
 async fn assert_replica_loses_no_upload(load_balancer: Value) {
     let mut world = ProxyTestMesh::new();
-    let home = FreezableApplication::start(&world, start_upload_server(&world, "home").await).await;
-    world.start_workload("ep-1", "pay.shop", "eu", home.application.clone());
+    let home = start_upload_server(&world, "home").await;
+    let home = FreezableApplication::start(&mut world, "pay.shop", home).await;
     let standby = start_upload_server(&world, "standby").await;
     world.start_workload("ep-2", "pay.shop", "eu", standby);
     world
@@ -200,8 +212,8 @@ async fn start_tcp_server(world: &ProxyTestMesh, name: &'static str) -> TestAppl
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_replica_loses_no_tcp_call() {
     let mut world = ProxyTestMesh::new();
-    let home = FreezableApplication::start(&world, start_tcp_server(&world, "home").await).await;
-    world.start_workload("ep-1", "db.shop", "eu", home.application.clone());
+    let home = start_tcp_server(&world, "home").await;
+    let home = FreezableApplication::start(&mut world, "db.shop", home).await;
     let standby = start_tcp_server(&world, "standby").await;
     world.start_workload("ep-2", "db.shop", "eu", standby);
     let rule = json!({"host": "db", "trafficPolicy": {"loadBalancer": {"simple": "ROUND_ROBIN"}}});
