@@ -197,8 +197,6 @@ impl ApiSurfaceRecorder {
     /// Sends traffic, then records the output of all read-only commands and endpoints.
     pub(crate) fn observe(&mut self) {
         self.send_traffic();
-        // Wait for the proxies' metrics, which they report once a second.
-        thread::sleep(Duration::from_secs(1));
         for line in READS {
             self.run(line);
         }
@@ -219,6 +217,8 @@ impl ApiSurfaceRecorder {
     }
 
     pub(crate) async fn finish(mut self) -> ApiSurface {
+        // The drill's prediction needs recent traffic, and a round of commands can take long on a busy machine.
+        self.send_traffic();
         TEARDOWN.iter().for_each(|line| self.run_once(line));
         self.region.lab.kill_all().await;
         self.surface
@@ -241,6 +241,10 @@ impl ApiSurfaceRecorder {
         }
         let mut stream = TcpStream::connect(lab.regions[0].gateways[0].listen).unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+        drop(stream);
+
+        // Wait for the proxies' metrics, which they report once a second.
+        thread::sleep(Duration::from_secs(1));
     }
 
     fn run(&mut self, line: &str) -> Option<i32> {

@@ -90,13 +90,18 @@ impl FreezableApplication {
         let checks_before = self.checks();
         self.is_frozen.send_replace(true);
 
-        // These calls discover the freeze, and may be lost.
+        // These calls discover the freeze. Those that still wait after a round are given up.
         let discover = async {
-            let (mut calls, mut tick) = (FuturesUnordered::new(), interval(gap));
             while self.checks() < checks_before + checks {
-                tokio::select! {
-                    _ = tick.tick() => calls.push(timeout(Duration::from_secs(2), call())),
-                    Some(_) = calls.next() => {}
+                let (mut calls, mut tick, mut sent) = (FuturesUnordered::new(), interval(gap), 0);
+                while sent < 20 {
+                    tokio::select! {
+                        _ = tick.tick() => {
+                            calls.push(call());
+                            sent += 1;
+                        }
+                        Some(_) = calls.next() => {}
+                    }
                 }
             }
         };

@@ -163,12 +163,11 @@ async fn max_requests_per_connection_does_not_fail_concurrent_requests() {
     let spec = json!({"host": "pay", "trafficPolicy": {"connectionPool": pool}});
     let rule = build_test_object("DestinationRule", "networking.istio.io", &json!({}), &spec);
     world.resources.push(rule);
-    let caller = world.start_client_proxy(OutboundConfig {
-        connect_timeout: crate::testing::TEST_TIMEOUT,
-        ..ProxyTestMesh::outbound_config()
-    });
-    let replies = join_all((0..REQUESTS).map(|_| send_test_get(caller.address(), "pay.shop", "/"))).await;
-    assert!(replies.iter().all(|reply| reply.status == 200), "{replies:?}");
+    // A retry would take another request's place at the barrier.
+    let caller = super::stalls::start_patient_client(&mut world, 1);
+    let replies = join_all((0..REQUESTS).map(|_| super::stalls::send(&caller, "GET")));
+    let replies = tokio::time::timeout(test_support::TEST_TIMEOUT, replies).await.unwrap();
+    assert!(replies.iter().all(|it| it.starts_with("HTTP/1.1 200")), "{replies:?}");
     assert_eq!(
         caller.shared.routes.pools()[0].connections_and_requests().0,
         REQUESTS / 2,

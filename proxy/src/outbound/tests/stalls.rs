@@ -28,7 +28,7 @@ pub(super) fn start_patient_client(world: &mut ProxyTestMesh, tries_max: u32) ->
 }
 
 /// Returns the whole response.
-async fn send(client: &OutboundProxy, method: &str) -> String {
+pub(super) async fn send(client: &OutboundProxy, method: &str) -> String {
     let mut stream = TcpStream::connect(client.address()).await.unwrap();
     let request = format!("{method} / HTTP/1.1\r\nhost: pay.shop\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
