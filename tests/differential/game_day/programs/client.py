@@ -11,7 +11,6 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import asdict
 from functools import cache
@@ -142,11 +141,13 @@ def make_call(probe: inventory.Probe, number: int, planned: float) -> None:
 
 
 def repeat(probe: inventory.Probe) -> None:
-    workers = ThreadPoolExecutor(100)
+    """Each call has its own thread. A TLS error stays in OpenSSL's queue for its thread, and Python reports it again on
+    the next connection that the thread reads from: https://github.com/python/cpython/issues/148594.
+    """
     for number in itertools.count():
         planned = time.monotonic() + 1 / probe.per_second
         time.sleep(1 / probe.per_second)
-        workers.submit(make_call, probe, number, planned)
+        threading.Thread(target=make_call, args=[probe, number, planned], daemon=True).start()
 
 
 if __name__ == "__main__":
