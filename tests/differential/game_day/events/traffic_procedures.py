@@ -83,8 +83,7 @@ def add_an_endpoint_without_a_proxy(site: Deployment) -> Steps:
         curl = ["curl", "--max-time", "5", "--proxy", "127.0.0.1:15001", "http://legacy.shop"]
         eventually("the endpoint's response", lambda: site.machines["eu-web-1"].run(*curl), "partner")
         yield None
-    if "legacy.shop" in site.cli("eu", "services"):
-        site.cli("eu", "services remove legacy.shop")
+    eventually("whether the service is still listed", lambda: "legacy.shop" in site.cli("eu", "services"), False)
 
 
 @procedure()
