@@ -11,7 +11,8 @@ verify:
 
 # Runs the scenarios in real time that `cargo test` leaves out; needs an idle machine, and root for the WAN lab.
 real-time *FILTERS:
-    cargo test --workspace --no-fail-fast --test stories --test wan -- --ignored {{FILTERS}}
+    cargo test --workspace --test stories -- --ignored --test-threads {{num_cpus()}} {{FILTERS}}
+    cargo test --workspace --test wan -- --ignored {{FILTERS}}
 
 # Formats the code and applies clippy's automatic fixes.
 fix:

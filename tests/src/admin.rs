@@ -262,6 +262,20 @@ impl TestOperator {
             .await
     }
 
+    /// Returns the leader. Retries, because a busy machine can cause an election at any time.
+    pub async fn wait_for_leader(&self) -> pb::Node {
+        let mut leader = pb::Node::default();
+        eventually("the region has a leader", async || {
+            let nodes = self.region_status().await?.nodes;
+            let found = nodes.iter().find(|node| node.leader);
+            found
+                .map(|node| leader.clone_from(node))
+                .ok_or_else(|| format!("{nodes:?}"))
+        })
+        .await;
+        leader
+    }
+
     /// Returns one peer's status.
     ///
     /// # Errors

@@ -64,7 +64,7 @@ async fn drill_outlasts_its_leader_and_ends_by_itself_without_a_registry() {
 
     let status = admin.region_status().await.unwrap();
     assert!(status.warnings.iter().any(|it| it.contains(&id)), "{status:?}");
-    let leader = status.nodes.iter().find(|node| node.leader).unwrap();
+    let leader = admin.wait_for_leader().await;
     let leader = region
         .nodes
         .iter_mut()

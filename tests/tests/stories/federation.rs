@@ -23,9 +23,8 @@ async fn updates_reach_peer_after_leader_loss() {
     let (west, east) = (world.west_region(), world.east_region());
     west.connect_admin().await.set_tenant("first", 1.0, 1.0).await.unwrap();
     eventually("the first update arrives", async || has_tenant(east, "first").await).await;
-    let status = west.connect_admin().await.region_status().await.unwrap();
-    let leader = status.nodes.iter().find(|node| node.leader).expect("a leader").id;
-    west.node(leader).part.kill().await;
+    let leader = west.connect_admin().await.wait_for_leader().await;
+    west.node(leader.id).part.kill().await;
     eventually("a write without the old leader", async || {
         west.connect_admin()
             .await

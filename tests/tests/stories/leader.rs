@@ -1,14 +1,6 @@
 //! Losing the leader causes an election, but loses no write.
 
-use std::sync::Arc;
-
-use tests::{InProcessRegion, TestFederation, TestRegistryNode, eventually};
-
-async fn find_leader(region: &InProcessRegion) -> Arc<TestRegistryNode> {
-    let status = region.connect_admin().await.region_status().await.unwrap();
-    let leader = status.nodes.iter().find(|node| node.leader).expect("a leader");
-    region.node(leader.id)
-}
+use tests::{TestFederation, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_after_leader_loss() {
@@ -20,7 +12,7 @@ async fn writes_continue_after_leader_loss() {
         .set_tenant("before", 1.0, 1.0)
         .await
         .unwrap();
-    let lost = find_leader(region).await;
+    let lost = region.node(region.connect_admin().await.wait_for_leader().await.id);
     lost.part.kill().await;
 
     eventually("a write is acknowledged without the old leader", async || {

@@ -107,8 +107,7 @@ async fn replicas_share_a_callers_rate_limit() {
     );
     let kill = async {
         tokio::time::sleep_until(begun + Duration::from_secs(12)).await;
-        let status = admin.region_status().await.unwrap();
-        let leader = status.nodes.iter().find(|node| node.leader).unwrap();
+        let leader = admin.wait_for_leader().await;
         region.node(leader.id).part.kill().await;
     };
     let (counts, ()) = tokio::join!(calls, kill);

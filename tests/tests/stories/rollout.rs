@@ -176,8 +176,7 @@ async fn good_version_is_promoted_across_leader_loss_and_bad_one_is_rolled_back(
             .await;
         assert_eq!(applied, (vec!["created".to_owned()], Vec::new()));
         wait_for_rollout_state(region, "the first step begins", |state| state["weight"] == 20).await;
-        let status = region.connect_admin().await.region_status().await.unwrap();
-        let leader = status.nodes.iter().find(|node| node.leader).unwrap();
+        let leader = region.connect_admin().await.wait_for_leader().await;
         region.node(leader.id).part.kill().await;
         wait_for_rollout_state(region, "it is done", |state| state["phase"] == "done").await;
         eventually("the new version has everything", async || {
