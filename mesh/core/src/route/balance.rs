@@ -255,9 +255,9 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
 
     /// Picks an endpoint for a request that was shed: in the nearest tier that is not full, diverted or evacuated, or
     /// else where the fewest requests are lost. A degraded endpoint beats waiting at a full one.
-    fn pick_spillover(&self, key: Option<u64>, tried: &[Arc<E>], avoid: RetryEndpointExclusion) -> Option<&Arc<E>> {
+    fn pick_spillover(&self, key: Option<u64>, tried: &[Arc<E>], may_use: impl Fn(&E) -> bool) -> Option<&Arc<E>> {
         let was_tried = |endpoint: &E| tried.iter().any(|other| other.is_same_endpoint(endpoint));
-        let usable = |endpoint: &E| !endpoint.is_ejected() && !was_tried(endpoint) && avoid.allows(endpoint, tried);
+        let usable = |endpoint: &E| !endpoint.is_ejected() && !was_tried(endpoint) && may_use(endpoint);
         let has_room = |tier: &&RouteTier<E>| {
             !tier.is_evacuated
                 && tier.endpoints.iter().filter(|endpoint| was_tried(endpoint)).count() < SPILLOVER_ATTEMPTS_PER_TIER

@@ -48,6 +48,8 @@ pub struct AttemptSequence<E> {
     was_down: bool,
     /// The last attempt got no response at all.
     was_unresponsive: bool,
+    /// The endpoints that took an attempt and gave no response, in regions that have given none since.
+    silent: Vec<Arc<E>>,
 
     avoid: RetryEndpointExclusion,
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
@@ -81,6 +83,7 @@ impl<E> Default for AttemptSequence<E> {
             has_response: false,
             was_down: false,
             was_unresponsive: false,
+            silent: Vec::new(),
 
             avoid: RetryEndpointExclusion::Nothing,
             stays_in_region: None,
@@ -116,6 +119,9 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         (self.has_response, self.may_resend) = (true, false);
         self.was_down = result.is_unprocessed() && result.outcome() != AttemptOutcome::Shed;
         self.was_unresponsive = false;
+        if let Some(last) = self.tried.last() {
+            self.silent.retain(|it| !it.is_in_region_of(last));
+        }
         if result.reason == Some(Reason::ApplicationBrokeOff) {
             self.record_break();
         }
@@ -128,6 +134,10 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         self.was_shed = false;
         self.was_down = matches!(failure, AttemptFailure::Unprocessed | AttemptFailure::Lost);
         self.was_unresponsive = matches!(failure, AttemptFailure::Unresponsive(_));
+        // A refused connection is no silence: most often, one replica has stopped.
+        if self.was_unresponsive || failure == AttemptFailure::Lost {
+            self.silent.extend(self.tried.last().cloned());
+        }
         match failure {
             AttemptFailure::Unresponsive(began) => self.avoid = RetryEndpointExclusion::UnresponsiveSince(began),
             AttemptFailure::BrokenOff => self.record_break(),
@@ -153,6 +163,18 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     fn endangers_region(&self, balancer: &LoadBalancer<E>, endpoint: &E) -> bool {
         let is_spare = |it: &Arc<E>| it.is_in_region_of(endpoint) && !it.is_same_endpoint(endpoint) && !it.is_ejected();
         self.broken.as_ref().is_some_and(|it| !it.is_in_region_of(endpoint)) && !balancer.all_endpoints().any(is_spare)
+    }
+
+    /// Whether the final attempt should avoid `endpoint`: its region may be down, and another region is only full.
+    fn is_in_silent_region(&self, endpoint: &E) -> bool {
+        let has_responded = match self.avoid {
+            RetryEndpointExclusion::UnresponsiveSince(since) => endpoint.has_responded_since(since),
+            _ => false,
+        };
+        let is_neighbor = |it: &Arc<E>| it.is_in_region_of(endpoint);
+        let is_silent = !has_responded && self.silent.iter().any(is_neighbor);
+        let has_refuge = self.last_resort.as_ref().is_some_and(|it| !is_neighbor(it));
+        is_silent && has_refuge && self.attempts_left() == 1 && self.stays_in_region != Some(true)
     }
 
     /// Where the request will go if `endpoint` sheds it.
@@ -234,7 +256,10 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         let has_retries = self.max > 2 && self.attempts_left() > 0;
         let first = Arc::clone(self.tried.first().filter(|_| has_retries)?);
         let avoid = self.retry_avoidance(balancer, &first);
-        let may_use = |it: &E| it.is_up() && avoid.allows(it, &self.tried) && !self.endangers_region(balancer, it);
+        let may_use = |it: &E| {
+            let is_risky = self.endangers_region(balancer, it) || self.is_in_silent_region(it);
+            it.is_up() && avoid.allows(it, &self.tried) && !is_risky
+        };
         if self.attempts_left() == 1
             && self.may_be_in_lost_region(balancer)
             && let Some(other) = balancer.pick_in_other_region(self.key, &self.tried, may_use)
@@ -329,8 +354,8 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     }
 
     fn pick_for_retry(&mut self, balancer: &LoadBalancer<E>, first: &Arc<E>) -> Option<Arc<E>> {
-        if self.alternative.is_some() {
-            return self.alternative.take();
+        if let Some(alternative) = self.alternative.take().filter(|it| !self.is_in_silent_region(it)) {
+            return Some(alternative);
         }
         // Only the attempt at the last resort has to wait there.
         self.offers_spillover |= self.is_queued();
@@ -349,14 +374,16 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
         // A hedged request counts as an attempt, so more endpoints than the maximum may have been tried.
         let left = self.attempts_left();
         let avoid = self.retry_avoidance(balancer, first);
-        if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed) {
+        let must_leave = self.tried.last().is_some_and(|last| self.is_in_silent_region(last));
+        if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed || must_leave) {
             let avoid = if self.was_redirected {
                 RetryEndpointExclusion::OtherRegions
             } else {
                 avoid
             };
+            let may_use = |it: &E| avoid.allows(it, &self.tried) && !self.is_in_silent_region(it);
             let other = balancer
-                .pick_spillover(self.key, &self.tried, avoid)
+                .pick_spillover(self.key, &self.tried, may_use)
                 .filter(|_| left > 0 && self.shed < SHED_MAX);
             return other.cloned().or_else(|| {
                 self.offers_spillover = false;

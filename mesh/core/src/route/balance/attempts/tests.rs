@@ -88,6 +88,10 @@ fn freeze(sequence: &mut Sequence) {
     sequence.record_failure(AttemptFailure::Unresponsive(Duration::from_secs(1)));
 }
 
+fn shed(sequence: &mut Sequence) {
+    sequence.record_response(refusal(Reason::OverCapacity), || true);
+}
+
 fn respond_with_error(sequence: &mut Sequence) {
     let error = RequestResult {
         status: 503,
@@ -116,11 +120,13 @@ fn build_mesh_balancer(mesh: &TestMesh, responding: &[&str]) -> Arc<LoadBalancer
     )
 }
 
+/// Records how an attempt has ended.
+type Ending = fn(&mut Sequence);
 /// An endpoint, and how the attempt there ends.
-type Attempt = (&'static str, fn(&mut Sequence));
+type Attempt = (&'static str, Ending);
 
-/// Returns the endpoint that follows two attempts.
-fn third_endpoint(mesh: &TestMesh, responding: &[&str], attempts: [Attempt; 2]) -> String {
+/// Returns the endpoint that follows two attempts, and any that were shed.
+fn third_endpoint<const N: usize>(mesh: &TestMesh, responding: &[&str], attempts: [Attempt; N]) -> String {
     let balancer = build_mesh_balancer(mesh, responding);
     let mut sequence = Sequence {
         offers_spillover: true,
@@ -303,6 +309,61 @@ fn request_that_is_returned_after_a_freeze_skips_an_evacuated_region() {
     sequence.record_response(refusal(Reason::OverCapacity), || true);
     let next = sequence.next_endpoint(&balancer).unwrap();
     assert_eq!(next.endpoint().locality.to_string(), "us/a");
+}
+
+#[test]
+fn request_that_a_full_region_returns_is_not_lost_in_a_silent_region() {
+    let meshes = [
+        "eu-a-1 eu-a-2 eu-a-3 us-a-1",
+        "eu-a-1 eu-a-2 eu-b-1 us-a-1 us-a-2",
+        THREE_ZONES,
+    ];
+    // A digit for each attempt in `eu`: it is unresponsive, is a read that stalls, or is lost.
+    for (ids, pattern) in meshes.into_iter().flat_map(|ids| (0..27).map(move |it| (ids, it))) {
+        let balancer = build_mesh_balancer(&TestMesh::new(ids), &[]);
+        let mut sequence = Sequence {
+            offers_spillover: true,
+            ..three_attempts()
+        };
+        let mut failures = [1, 3, 9].map(|digit| pattern / digit % 3).into_iter();
+        loop {
+            let tried = Vec::from_iter(sequence.tried.iter().map(|it| it.endpoint().id.to_string()));
+            let next = sequence.can_retry().then(|| sequence.next_endpoint(&balancer));
+            let next = next.flatten().unwrap_or_else(|| panic!("{ids}, {pattern}: {tried:?}"));
+            let is_silent = next.endpoint().locality.region.as_str() == "eu";
+            let failure = is_silent.then(|| failures.next().unwrap());
+            if failure == Some(1) {
+                sequence.choose_alternative(&balancer, &next, Duration::from_secs(1));
+            }
+            sequence.tried.push(next);
+            match failure {
+                Some(2) => lose(&mut sequence),
+                Some(_) => freeze(&mut sequence),
+                None if sequence.offers_spillover => shed(&mut sequence),
+                None => break,
+            }
+        }
+    }
+}
+
+#[test]
+fn returned_request_goes_back_to_a_region_that_is_not_silent_or_that_it_must_stay_in() {
+    let refuse = |it: &mut Sequence| it.record_failure(AttemptFailure::Unprocessed);
+    let lose_and_stay = |it: &mut Sequence| {
+        lose(it);
+        it.stay_in_region();
+    };
+    let cases: [(&[&str], [Ending; 2]); 4] = [
+        (&["eu-b-1"], [freeze, freeze]),
+        (&[], [refuse, refuse]),
+        (&[], [lose, respond_with_error]),
+        (&[], [lose, lose_and_stay]),
+    ];
+    let mesh = TestMesh::new("eu-a-1 eu-a-2 eu-b-1 us-a-1");
+    for (at, (responding, [first, second])) in cases.into_iter().enumerate() {
+        let attempts: [Attempt; 3] = [("eu-a-1", first), ("eu-a-2", second), ("us-a-1", shed)];
+        assert_eq!(third_endpoint(&mesh, responding, attempts), "eu-b-1", "{at}");
+    }
 }
 
 #[test]
