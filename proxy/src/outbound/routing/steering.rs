@@ -210,8 +210,7 @@ impl RouteSteering {
 
     /// Ends the ejections for errors that a whole tier has, and tells waiting requests which endpoints do not respond.
     fn update_endpoints(&mut self, route: &OutboundRoute, health: &HealthTracker, now: MonotonicTime) {
-        // A quiet client compares tiers for many seconds before it diverts one, and each request there is a probe too.
-        let is_comparing = !self.controller.is_settled() && self.evidence.is_some_and(|it| !it.is_report_only);
+        let may_divert = !self.controller.is_settled() && self.evidence.is_some_and(|it| !it.is_report_only);
         for endpoint in route.balancer.all_endpoints() {
             let (upstream, stats) = (&endpoint.upstream, &endpoint.upstream.stats);
             let ejection = match stats.is_ejected().then(|| stats.health_state(now, &health.pace)) {
@@ -234,8 +233,11 @@ impl RouteSteering {
                 .filter(|_| is_left);
             let OutcomeSampler { stall, window, .. } = &*endpoint.sampler;
             stall.set_timeouts(timeouts);
+            // A quiet client needs many seconds to divert a tier, and each request there is a probe meanwhile. A healthy
+            // tier must not be checked: after a short pause, it would return its request to the frozen one.
+            let is_in_doubt = may_divert && self.controller.is_in_doubt(&endpoint.standing.tier);
             // The suspicion outlasts an ejection, which ends without any sign from the application.
-            if is_left || is_comparing || stall.is_suspect() {
+            if is_left || is_in_doubt || stall.is_suspect() {
                 stall.set_suspect(!window.lock().has_succeeded_since(now.saturating_sub(PROVEN_TIME)));
             }
         }

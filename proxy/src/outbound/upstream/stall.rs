@@ -11,7 +11,7 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) struct StallSignal {
     /// Whether `timeouts` has any, so that requests to a healthy endpoint take no lock.
     is_stalled: AtomicBool,
-    /// It has served no request since it was ejected or its route had a problem. Its application may be frozen.
+    /// It has served no request since it was ejected or its tier had a problem. Its application may be frozen.
     is_suspect: AtomicBool,
     /// A leaf lock.
     timeouts: Mutex<StallTimeouts>,

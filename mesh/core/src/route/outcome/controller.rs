@@ -325,6 +325,15 @@ impl OutcomeController {
         self.tiers.iter().all(|(_, state)| is_settled(state))
     }
 
+    /// Whether a tier has a problem, has just fallen silent, or has not got all of its traffic back.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_in_doubt(&self, tier: &TierKey) -> bool {
+        self.state(tier).is_some_and(|it| {
+            it.problem_since(self.updated_at).is_some() || it.is_silent() || it.diverted_since().is_some()
+        })
+    }
+
     /// Whether other clients should learn of this one's outcomes soon, or this one of theirs.
     #[must_use]
     pub fn is_troubled(&self) -> bool {

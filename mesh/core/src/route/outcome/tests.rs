@@ -178,6 +178,24 @@ fn each_run(respond: impl Fn(SimRequest) -> SimResponse, check: impl Fn(&SimRun)
     }
 }
 
+#[test]
+fn hung_tier_is_in_doubt_before_a_quiet_client_diverts_it_and_its_standbys_never_are() {
+    let respond = |request: SimRequest| match request.tier {
+        0 if request.ms >= ONSET_MS => HANG,
+        _ => FAST,
+    };
+    let mut undiverted = 0;
+    for (seed, seconds) in (0..SEEDS).flat_map(|seed| (11..30).map(move |seconds| (seed, seconds))) {
+        let controller = simulate(seed, 1.0, seconds, TIMEOUT_MS, respond).controller;
+        let doubted = [0, 1, 2].map(|tier| controller.is_in_doubt(&tier_key(tier)));
+        if !controller.is_settled() {
+            assert_eq!(doubted, [true, false, false], "seed {seed}, {seconds} s");
+            undiverted += u32::from(controller.steering(&TierKey::Zone).diverted.is_none());
+        }
+    }
+    assert!(undiverted > 0);
+}
+
 fn with_errors(share: f64, request: SimRequest) -> SimResponse {
     if request.random < share { ERROR } else { FAST }
 }
