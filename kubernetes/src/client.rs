@@ -82,6 +82,14 @@ async fn load_context(context: Option<&str>) -> kube::Result<Client> {
         let text = format!("its server {} must begin with https://", config.cluster_url);
         return Err(KubeconfigError::LoadClusterOfContext(text).into());
     }
+    // kubectl prefers `tokenFile` to `token`, unless the file is missing or empty. `kube` would send the stale token.
+    if let (Some(_), Some(path)) = (&config.auth_info.token, &config.auth_info.token_file)
+        && mesh::input::load_credential(path.as_ref())
+            .await
+            .is_ok_and(|token| !token.trim().is_empty())
+    {
+        config.auth_info.token = None;
+    }
     // A credential plugin can ask for the cluster's settings.
     if let Some(cluster) = config.auth_info.exec.as_mut().and_then(|it| it.cluster.as_mut()) {
         cluster.proxy_url.clone_from(&proxy_url);

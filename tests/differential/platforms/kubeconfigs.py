@@ -83,6 +83,8 @@ def check_accepted_forms(laptop: Laptop, certificate: Path) -> None:
     for name, config in {
         "a v1 certificate": build(user={"client-certificate": "v1.crt", "client-key": "v1.key"}),
         "a token file with a newline": build(user={"tokenFile": "token"}),
+        "a token file and a stale token": build(user={"token": "stale", "tokenFile": "token"}),
+        "a token and an empty token file": build(user={"token": ADMIN_TOKEN, "tokenFile": "/dev/null"}),
         "empty certificate data": build(user={"token": ADMIN_TOKEN, "client-certificate-data": ""}),
         "an empty server name": build({"tls-server-name": ""}),
         "wrapped base64": build({"certificate-authority": "", "certificate-authority-data": wrapped}),
