@@ -3,7 +3,7 @@
 use std::{
     fs::{self, Permissions},
     hash::{DefaultHasher, Hash, Hasher},
-    net::SocketAddr,
+    net::{SocketAddr, ToSocketAddrs},
     os::unix::fs::PermissionsExt,
     path::Path,
     process::Command,
@@ -16,6 +16,12 @@ pub(crate) const STATE_DIR: &str = "/var/lib/isthmus";
 pub(crate) const UNIT_USER: &str = "isthmus";
 /// Where `isthmus join` leaves a node's token in its data directory. The first start spends it.
 pub(crate) const NODE_TOKEN_FILE: &str = "join.token";
+
+/// Whether `host` is an IPv6 address, or a name that has only such addresses.
+pub(crate) fn is_ipv6_only(host: &str) -> bool {
+    let addresses = mesh::input::format_host_port(host, 0).to_socket_addrs();
+    addresses.is_ok_and(|mut addresses| addresses.all(|address| address.is_ipv6()))
+}
 
 /// Looks a user up in every source that the system has, such as LDAP.
 pub(crate) fn find_user_id(user: &str) -> Option<u32> {

@@ -25,6 +25,7 @@ pub(crate) const API: u16 = 15012;
 pub(crate) const RAFT: u16 = 15013;
 pub(crate) const FEDERATION: u16 = 15016;
 pub(crate) const TUNNELS: u16 = 15443;
+const INBOUND: u16 = 15006;
 
 /// Prints or writes the configuration. `nodes` are the registry addresses given on the command line, if any.
 pub(crate) fn run(args: &InitArgs, nodes: &[String]) -> CliResult {
@@ -34,6 +35,9 @@ pub(crate) fn run(args: &InitArgs, nodes: &[String]) -> CliResult {
     }
     if let Some(host) = &args.advertise {
         text = set_config_values(&text, &build_advertise_values(args.daemon, host, nodes));
+        if machine::is_ipv6_only(host) {
+            text = set_config_values(&text, &build_ipv6_listeners(args.daemon));
+        }
         validate_config(args.daemon, &text)?;
     } else if !nodes.is_empty() {
         text = set_config_values(&text, &[("registry", nodes.to_vec().into())]);
@@ -119,6 +123,21 @@ pub(super) fn build_advertise_values(daemon: DaemonKind, host: &str, nodes: &[St
             vec![("workload.address", host.into()), ("registry", registry)]
         }
         DaemonKind::Ingress => vec![("registry", registry)],
+    }
+}
+
+/// The keys that let other machines reach a daemon over IPv6 too. An ingress listens on both families by default.
+pub(super) fn build_ipv6_listeners(daemon: DaemonKind) -> Vec<(&'static str, Value)> {
+    let any = |port: u16| Value::from(format!("[::]:{port}"));
+    match daemon {
+        DaemonKind::Registry => vec![
+            ("listen.api", any(API)),
+            ("listen.raft", any(RAFT)),
+            ("listen.federation", any(FEDERATION)),
+        ],
+        DaemonKind::Gateway => vec![("listen", any(TUNNELS))],
+        DaemonKind::Proxy | DaemonKind::EgressGateway => vec![("inbound.listen", any(INBOUND))],
+        DaemonKind::Ingress => Vec::new(),
     }
 }
 
@@ -257,6 +276,32 @@ mod tests {
         let mut args = build_init_args(DaemonKind::Registry);
         args.advertise = Some("0.0.0.0".into());
         assert!(run(&args, &[]).unwrap_err().to_string().contains("advertise.api"));
+    }
+
+    #[test]
+    fn daemon_with_an_ipv6_address_listens_on_ipv6() {
+        let dir = tempfile::tempdir().unwrap();
+        for (daemon, listeners) in [
+            (DaemonKind::Registry, 3),
+            (DaemonKind::Gateway, 1),
+            (DaemonKind::Proxy, 1),
+            (DaemonKind::EgressGateway, 1),
+        ] {
+            let file = dir.path().join(format!("{daemon:?}"));
+            let args = InitArgs {
+                advertise: Some("fd00::5".into()),
+                to: Some(file.clone()),
+                ..build_init_args(daemon)
+            };
+            run(&args, &[]).unwrap();
+            let text = std::fs::read_to_string(file).unwrap();
+            let settings = text.lines().filter(|line| !line.starts_with('#'));
+            assert_eq!(
+                settings.filter(|line| line.contains("\"[::]:")).count(),
+                listeners,
+                "{text}"
+            );
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use crate::{
     cmd::setup::init::{self, API, FEDERATION, RAFT, TUNNELS, set_config_values},
     daemon,
     failure::{CliError, CliResult},
+    machine,
     regions::{LocalRegion, LocalRegions},
 };
 
@@ -56,7 +57,7 @@ pub(super) fn write_region_config(regions: &LocalRegions, region: &LocalRegion, 
 fn choose_listen_address(host: &str) -> IpAddr {
     match host.parse() {
         Ok(address @ IpAddr::V4(v4)) if v4.is_loopback() => address,
-        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        _ if machine::is_ipv6_only(host) => Ipv6Addr::UNSPECIFIED.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
     }
 }
@@ -179,7 +180,7 @@ mod tests {
     fn advertised_region_listens_on_all_interfaces_except_admin_endpoints() {
         for (host, listen, advertised) in [
             ("10.0.0.5", "0.0.0.0:15112", "10.0.0.5:15116"),
-            ("vm-1.example", "0.0.0.0:15112", "vm-1.example:15116"),
+            ("localhost", "0.0.0.0:15112", "localhost:15116"),
             ("fd00::5", "[::]:15112", "[fd00::5]:15116"),
         ] {
             let (registry, gateway, _) = generate_test_configs(host);

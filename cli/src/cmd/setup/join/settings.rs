@@ -11,7 +11,7 @@ use toml::Value;
 use crate::{
     args::{ConfigSource, DaemonKind, JoinArgs},
     cmd::setup::{
-        init::{API, FEDERATION, RAFT, TUNNELS, build_advertise_values},
+        init::{build_advertise_values, build_ipv6_listeners},
         ports::{format_service_table, format_upstream_table, plan_served_ports},
     },
     daemon::parse_config,
@@ -19,7 +19,6 @@ use crate::{
     machine::{CONFIG_DIR, STATE_DIR, build_instance_id},
 };
 
-const INBOUND: u16 = 15006;
 const ADMIN_PORTS: [(&str, usize); 3] = [("admin.ready", 15021), ("admin.metrics", 15090), ("admin.pages", 15000)];
 /// Each further daemon of a machine adds this to its admin ports.
 const ADMIN_PORT_STEP: usize = 100;
@@ -128,22 +127,8 @@ impl MachineSettings<'_> {
             (None, _) => build_advertise_values(daemon, &self.address.to_string(), nodes),
         };
 
-        if self.address.is_ipv6() {
-            let listeners: &[(&'static str, u16)] = match daemon {
-                DaemonKind::Registry => &[
-                    ("listen.api", API),
-                    ("listen.raft", RAFT),
-                    ("listen.federation", FEDERATION),
-                ],
-                DaemonKind::Gateway => &[("listen", TUNNELS)],
-                DaemonKind::Proxy | DaemonKind::EgressGateway => &[("inbound.listen", INBOUND)],
-                DaemonKind::Ingress => &[],
-            };
-            values.extend(
-                listeners
-                    .iter()
-                    .map(|(key, port)| (*key, format!("[::]:{port}").into())),
-            );
+        if self.address.is_ipv6() || self.args.advertise.as_ref().is_some_and(|host| host.contains(':')) {
+            values.extend(build_ipv6_listeners(daemon));
         }
         values
     }
