@@ -137,7 +137,9 @@ fn suggest_next_command(own: &str, other: Option<String>, is_new: bool) -> Strin
     match other {
         Some(other) if is_new => format!("isthmus --in {own} peer join \"$(isthmus --in {other} peer token)\""),
         _ => {
-            format!("isthmus run --in {own} --service pay.shop --port 8080 -- python3 -m http.server -b 127.0.0.1 8080")
+            // Without `-d`, it would serve the current directory, which may hold the region's keys.
+            let server = "python3 -m http.server -b 127.0.0.1 -d \"$(mktemp -d)\" 8080";
+            format!("isthmus run --in {own} --service pay.shop --port 8080 -- {server}")
         }
     }
 }
