@@ -68,7 +68,7 @@ pub(crate) async fn request_hot_restart(target: &str) -> CliResult {
         [daemon] => daemon,
         [] => {
             let hint = "give proxy, gateway, ingress, egress-gateway or the process ID that it was started with; \
-                        a daemon of 0.4.0 or earlier needs one stop and start";
+                        stop and start one that runs under `up`, `run` or `ingress --in`, or is from 0.4.0 or earlier";
             return Err(CliError::not_found(format!("no daemon {target:?} can be hot restarted here")).with_hint(hint));
         }
         several => {

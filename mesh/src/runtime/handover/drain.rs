@@ -58,6 +58,7 @@ pub async fn linger(drains: &[&DrainTracker], deadline: Duration) -> Duration {
     HANDOVER.leaving.trigger();
 
     let (began, grace) = (clock::now(), deadline.min(CLOSED_DEADLINE));
+    info!(?deadline, "stopping once the open connections have ended");
     let idle = async {
         HANDOVER.wait_as_successor(&HANDOVER.alone).await;
         while let Some(busy) = drains.iter().find(|drain| drain.count() > 0) {
