@@ -362,11 +362,20 @@ pub(crate) enum CliCommand {
     DemoLoad(DemoLoadArgs),
     /// Execute a command as a proxy's application.
     #[command(hide = true)]
-    Launch {
-        /// The application's command
-        #[arg(last = true, required = true)]
-        command: Vec<String>,
-    },
+    Launch(LaunchArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LaunchArgs {
+    /// The application's soft limit of open files
+    #[arg(long, value_name = "N")]
+    pub(crate) file_limit: Option<u64>,
+    /// Let the application use transparent huge pages
+    #[arg(long)]
+    pub(crate) huge_pages: bool,
+    /// The application's command
+    #[arg(last = true, required = true)]
+    pub(crate) command: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Args)]

@@ -151,7 +151,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         | CliCommand::Demo(_)
         | CliCommand::DemoApp(_)
         | CliCommand::DemoLoad(_)
-        | CliCommand::Launch { .. } => Ok(()),
+        | CliCommand::Launch(_) => Ok(()),
     }
 }
 

@@ -39,6 +39,7 @@ pub(crate) use self::{
 /// Runs a registry node until shutdown.
 pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
     init_logging(&args.log)?;
+    launch::raise_own_file_limit();
     let stop = stop_on_signals()?;
     let mut settings = config::listen_on_pod_families(args.settings);
     let cluster = match args.kubernetes {
@@ -65,6 +66,7 @@ pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
 /// Runs an east-west gateway until shutdown.
 pub(crate) async fn run_gateway(args: GatewayArgs) -> CliResult {
     init_logging(&args.log)?;
+    launch::raise_own_file_limit();
     let stop = stop_on_signals()?;
     let mut settings = config::listen_on_pod_families(args.settings);
     if args.kubernetes {
@@ -96,8 +98,7 @@ pub(crate) async fn run_controller(args: DaemonArgs) -> CliResult {
 /// Runs the shared proxy for pods without a sidecar until shutdown.
 pub(crate) async fn run_shared_proxy(args: DaemonArgs) -> CliResult {
     init_logging(&args.log)?;
-    // Raise the open file limit: this one process handles the connections of all pods without a sidecar.
-    lab::raise_file_limit()?;
+    launch::raise_own_file_limit();
     let stop = stop_on_signals()?;
     pod::run_shared_proxy_pod(config::listen_on_pod_families(args.settings), &stop).await
 }
@@ -106,6 +107,7 @@ pub(crate) async fn run_shared_proxy(args: DaemonArgs) -> CliResult {
 pub(crate) async fn run_proxy(args: ProxyArgs) -> CliResult<ExitCode> {
     let (file, config) = ReloadableConfig::read(args.settings, parse_proxy_config)?;
     init_logging(&args.log)?;
+    launch::raise_own_file_limit();
     let (identity, stop) = (config.identity.clone(), stop_on_signals()?);
     let proxy = Box::pin(serve_proxy(file, config, &args.command, stop.clone()));
     run_restartable("proxy", &identity, &stop, proxy).await

@@ -36,7 +36,7 @@ use args::{Cli, CliCommand};
 use daemon::launch;
 
 #[doc(hidden)]
-pub use crate::compat::root::*;
+pub use crate::{compat::root::*, memory::configure_allocator};
 
 // Linked only to turn on the features that the tests' dependencies turn on.
 #[cfg(feature = "testing")]
@@ -71,8 +71,8 @@ fn execute_command(cli: Cli) -> CliResult<ExitCode> {
     if cli.global.die_with_parent {
         launch::die_with_parent()?;
     }
-    if let CliCommand::Launch { command } = &cli.command {
-        return Ok(launch::exec_application(command));
+    if let CliCommand::Launch(args) = &cli.command {
+        return Ok(launch::exec_application(args));
     }
     let mut runtime = match cli.command {
         // On one CPU core, use a single-threaded runtime: work stealing gains nothing there, and slows every tunnel.

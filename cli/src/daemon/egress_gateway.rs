@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use super::{
-    config, hot_restart::run_restartable, init_logging, pod, reload::ReloadableConfig, serve_proxy, stop_on_signals,
+    config, hot_restart::run_restartable, init_logging, launch, pod, reload::ReloadableConfig, serve_proxy,
+    stop_on_signals,
 };
 use crate::{
     args::{EgressGatewayArgs, EgressGatewayCommand},
@@ -29,8 +30,7 @@ pub(crate) async fn run_egress_gateway(args: EgressGatewayArgs) -> CliResult<Exi
         return Ok(ExitCode::SUCCESS);
     }
     init_logging(&args.log)?;
-    // Each connection of each client takes two sockets.
-    lab::raise_file_limit()?;
+    launch::raise_own_file_limit();
     let stop = stop_on_signals()?;
     let mut settings = config::listen_on_pod_families(args.settings);
     if args.kubernetes {

@@ -8,7 +8,8 @@ use proxy::edge::{IngressConfig, RunningIngress, SecretDirectory, SecretSource, 
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{
-    config::parse_ingress_config, hot_restart::run_restartable, init_logging, reload::ReloadableConfig, stop_on_signals,
+    config::parse_ingress_config, hot_restart::run_restartable, init_logging, launch, reload::ReloadableConfig,
+    stop_on_signals,
 };
 use crate::{
     args::{ConfigSource, IngressArgs},
@@ -59,8 +60,7 @@ pub(crate) async fn start_with_secrets(
     cluster: Option<ClusterSecrets>,
     stop: Shutdown,
 ) -> CliResult<Option<RunningIngress>> {
-    // Each client's connection takes a file descriptor.
-    lab::raise_file_limit()?;
+    launch::raise_own_file_limit();
     let secrets: Arc<dyn SecretSource> = match cluster {
         Some(cluster) => Arc::new(KubernetesSecretSource(cluster)),
         None => Arc::new(SecretDirectory::new(&config.edge.certificates)),

@@ -40,6 +40,7 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
     let region = LocalRegions::for_current_user()?.select_region(global.region.as_deref())?;
     check_local_ports(args)?;
     daemon::init_logging(&(&args.log).into())?;
+    daemon::launch::raise_own_file_limit();
     let stop = daemon::stop_on_signals()?;
 
     let client = connect_local_region(global, &region).await?;

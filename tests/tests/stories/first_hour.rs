@@ -1,6 +1,7 @@
 //! Runs the commands of the README and the tutorial as written, and checks their output. Only commands that need cargo,
 //! docker or kubectl are skipped. Any other code block that these tests cannot run fails them.
 
+mod inheritance;
 mod peering;
 mod tutorial;
 
@@ -389,6 +390,8 @@ fn readme_quick_start_works_as_written() {
     let command = format!(r"env NO_PROXY=$(printf '\377'),.corp.test isthmus run --in eu -- sh -c '{check}'");
     let mut kept = ShellSession::open(home.path(), &command);
     assert_eq!(kept.wait_for_exit(), 0, "{}", kept.output());
+
+    inheritance::check_application_keeps_its_limits(home.path());
 
     // Killing a proxy also kills the application that it started, which frees the port.
     let mut killed = ShellSession::open(
