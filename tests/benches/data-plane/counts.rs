@@ -19,15 +19,6 @@ use crate::{
 /// Callgrind slows code down by a factor of about 50, and HAProxy begins with a TLS handshake for each stream.
 const WARMUP: Duration = Duration::from_secs(8);
 const WINDOW: Duration = Duration::from_secs(3);
-/// The entry points of the C library's allocator and of mimalloc. HAProxy's own pools are not counted.
-const ALLOCATORS: [&str; 6] = [
-    "malloc",
-    "calloc",
-    "realloc",
-    "mi_malloc_aligned",
-    "mi_zalloc_aligned",
-    "mi_realloc_aligned",
-];
 /// These enter the kernel only under Valgrind, which hides the vDSO.
 const CLOCKS: [&str; 2] = ["clock_gettime", "gettimeofday"];
 const EVENTS: [&str; 3] = ["instructions", "allocations", "system calls"];
@@ -145,17 +136,25 @@ async fn dump_counts(pair: &SidecarPair) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether `function` belongs to the C library's allocator or to mimalloc, whose entry points change between its
+/// versions. HAProxy's own pools do not.
+fn is_in_allocator(function: &str) -> bool {
+    ["malloc", "calloc", "realloc"].contains(&function) || function.trim_start_matches('_').starts_with("mi_")
+}
+
 /// Reads a profile whose events are `Ir sysCount sysTime`.
 fn parse_profile(profile: &str) -> Option<EventCounts> {
-    let (mut is_clock, mut callee, mut allocations, mut clock_reads) = (false, "", 0.0, 0.0);
+    let (mut caller, mut callee) = ("", "");
+    let (mut is_clock, mut allocations, mut clock_reads) = (false, 0.0, 0.0);
     let mut lines = profile.lines();
     while let Some(line) = lines.next() {
         if let Some(name) = line.strip_prefix("fn=") {
+            caller = name;
             is_clock = CLOCKS.iter().any(|clock| name.contains(clock));
         } else if let Some(name) = line.strip_prefix("cfn=") {
             callee = name;
         } else if let Some(calls) = line.strip_prefix("calls=") {
-            if ALLOCATORS.contains(&callee) {
+            if !is_in_allocator(caller) && is_in_allocator(callee) && callee.contains("alloc") {
                 allocations += calls.split(' ').next()?.parse::<f64>().ok()?;
             }
             // The next line repeats the callee's costs.
@@ -181,5 +180,13 @@ mod tests {
                        fn=clock_gettime@@GLIBC_2.17\n0 5 4 1\n+1 3\n\ntotals: 200 11 1\n";
         assert_eq!(parse_profile(profile), Some([200.0, 5.0, 7.0]));
         assert_eq!(parse_profile("events: Ir\n"), None);
+    }
+
+    #[test]
+    fn profile_counts_each_entry_into_mimalloc_once() {
+        let profile = "fn=handle\ncfn=mi_wmalloc_small\ncalls=4 0\n0 9\ncfn=mi_realloc\ncalls=1 0\n0 9\n\
+                       cfn=mi_free\ncalls=5 0\n0 9\nfn=mi_realloc\ncfn=_mi_theap_realloc_zero\ncalls=1 0\n0 9\n\
+                       fn=_mi_theap_realloc_zero\ncfn=mi_malloc\ncalls=1 0\n0 9\ntotals: 200 0 0\n";
+        assert_eq!(parse_profile(profile), Some([200.0, 5.0, 0.0]));
     }
 }
