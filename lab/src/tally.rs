@@ -44,7 +44,7 @@ pub(crate) struct RecordedRequestId(usize);
 #[derive(Clone, Debug)]
 pub struct RequestRecorder {
     begun: Instant,
-    /// The recorded requests. No other code is called while this lock is held.
+    /// The recorded requests, in order of `due`. No other code is called while this lock is held.
     samples: Arc<Mutex<Vec<RequestSample>>>,
 }
 
@@ -56,7 +56,7 @@ impl RequestRecorder {
         }
     }
 
-    /// Records a request scheduled at `due`.
+    /// Records a request scheduled at `due`, which must not be before the last one.
     pub(crate) fn record_start(&self, due: Instant) -> RecordedRequestId {
         let mut samples = self.samples.lock();
         samples.push(RequestSample { due, outcome: None });
@@ -75,7 +75,8 @@ impl RequestRecorder {
     pub fn window(&self, from: Instant, until: Instant) -> LoadStats {
         let mut figures = LoadStats::default();
         let samples = self.samples.lock();
-        for sample in samples.iter().filter(|sample| (from..until).contains(&sample.due)) {
+        let first = samples.partition_point(|sample| sample.due < from);
+        for sample in samples[first..].iter().take_while(|sample| sample.due < until) {
             figures.add(sample);
         }
         drop(samples);
