@@ -18,6 +18,7 @@ mod listen;
 mod liveness;
 mod plain;
 mod pod_port;
+mod reuse_queue;
 mod service_gate;
 mod settings;
 mod starvation;
@@ -366,6 +367,11 @@ impl InboundProxy {
     /// from the registry; this makes them reconnect elsewhere before the application stops.
     pub(crate) fn set_draining(&self, is_draining: bool) {
         self.shared.is_draining.store(is_draining, Ordering::Relaxed);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn assume_starved(&self, application: SocketAddr, is_starved: bool) {
+        self.shared.gate_for(application).assume_starved(is_starved);
     }
 
     #[cfg(test)]

@@ -289,6 +289,7 @@ impl ProxyTestMesh {
             ..inbound::InboundConfig::default()
         };
         let inbound = inbound::InboundProxy::new(settings, vec![served], deps).unwrap();
+        inbound.assume_starved(application.address, false);
         let endpoint = Endpoint {
             id: EndpointId::parse(id).unwrap(),
             service: service.clone(),

@@ -1,13 +1,6 @@
 //! Per-thread connection pool for one application port: reusable HTTP/1 connections, or shared HTTP/2 connections.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
     model::Protocol,
@@ -20,12 +13,12 @@ use tokio::{
         TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::Notify,
-    time::{Instant, timeout, timeout_at},
+    time::Instant,
 };
 
 use super::{
     ApplicationDialer, DeliveryError, InboundConfig, ServedPort, concurrency::ConcurrencyGate, liveness::LivenessCheck,
+    reuse_queue::ReuseQueue,
 };
 use crate::http::{
     body::BodyError,
@@ -41,12 +34,6 @@ const FRESH_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of the first connect attempt. When a burst fills the application's accept queue, the kernel drops the SYN
 /// and would only retransmit it after a second.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// A starved proxy opens one connection per interval, unless a request has waited this long for one.
-const STARVED_DIAL_INTERVAL: Duration = Duration::from_millis(5);
-const STARVED_WAIT_MAX: Duration = Duration::from_secs(1);
-/// After this many responses in a row that leave no connection to reuse, none is worth waiting for.
-const CLOSES_MAX: u32 = 3;
 
 /// An HTTP/1 connection to the application.
 #[derive(Debug)]
@@ -78,11 +65,7 @@ pub(crate) struct ApplicationPool {
     memory: MemoryBudget,
     /// Idle HTTP/1 connections, oldest first. Only locked by tasks of one thread.
     idle_connections: Mutex<Vec<(ApplicationHttp1Connection, Instant)>>,
-    /// When a starved proxy may open the next one. Held by the first of the requests that wait.
-    next_dial: tokio::sync::Mutex<Instant>,
-    returned: Notify,
-    /// How many of the last responses have left no connection to reuse.
-    closes: AtomicU32,
+    pub(super) queue: Arc<ReuseQueue>,
     pub(crate) http2: http2::Http2ConnectionPool,
 }
 
@@ -99,6 +82,7 @@ impl ApplicationPool {
             address: port.application,
             dialer: settings.application_dialer.clone(),
             protocol: port.protocol,
+            queue: ReuseQueue::new(Arc::clone(&gate), tasks.clone()),
             gate,
             liveness,
             connect_timeout: settings.connect_timeout,
@@ -106,20 +90,15 @@ impl ApplicationPool {
             tasks,
             memory,
             idle_connections: Mutex::default(),
-            next_dial: tokio::sync::Mutex::new(clock::now()),
-            returned: Notify::new(),
-            closes: AtomicU32::new(0),
             http2: http2::Http2ConnectionPool::default(),
         })
     }
 
     /// Returns a connection to the pool. Its last response must have been read completely.
     pub(crate) fn return_connection(&self, connection: ApplicationHttp1Connection) {
-        self.closes.store(0, Ordering::Relaxed);
         let mut idle_connections = self.idle_connections.lock();
         if idle_connections.len() < IDLE_CONNECTIONS_MAX {
             idle_connections.push((connection, clock::now()));
-            self.returned.notify_waiters();
         }
     }
 
@@ -140,34 +119,8 @@ impl ApplicationPool {
         }
     }
 
-    /// Records a response whose connection cannot be reused: the application closes it, or the client has left.
-    pub(crate) fn record_close(&self) {
-        let closes = self.closes.load(Ordering::Relaxed).saturating_add(1);
-        self.closes.store(closes, Ordering::Relaxed);
-    }
-
-    /// Whether a request is to wait for an idle connection. A starved proxy gets requests in bursts. A new connection for
-    /// each would cost more CPU than the requests do, and so cause the next, larger burst.
-    pub(crate) fn prefers_reuse(&self) -> bool {
-        self.closes.load(Ordering::Relaxed) < CLOSES_MAX && self.gate.is_starved()
-    }
-
-    /// Waits in order of arrival. Returns `None` if the request is to open a connection after all.
-    pub(crate) async fn wait_for_idle(&self, must_be_fresh: bool) -> Option<ApplicationHttp1Connection> {
-        let wait = async {
-            let mut next_dial = self.next_dial.lock().await;
-            loop {
-                if let Some(connection) = self.take_idle(must_be_fresh) {
-                    return Some(connection);
-                }
-                if !self.prefers_reuse() || timeout_at(*next_dial, self.returned.notified()).await.is_err() {
-                    *next_dial = clock::now() + STARVED_DIAL_INTERVAL;
-                    return None;
-                }
-            }
-        };
-        let waited = timeout(STARVED_WAIT_MAX, wait).await;
-        waited.unwrap_or_else(|_| self.take_idle(must_be_fresh))
+    pub(super) fn has_idle(&self) -> bool {
+        !self.idle_connections.lock().is_empty()
     }
 
     pub(crate) async fn dial(&self) -> Result<TcpStream, DialError> {
@@ -219,8 +172,6 @@ impl ApplicationPool {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::{FutureExt, future::join_all};
-
     use super::*;
 
     fn build_pool(listener: &std::net::TcpListener) -> Arc<ApplicationPool> {
@@ -237,69 +188,6 @@ mod tests {
         let gate = Arc::new(ConcurrencyGate::new(tasks.clone()));
         let liveness = LivenessCheck::new(port.application, tasks.clone());
         ApplicationPool::new(&port, &settings, gate, liveness, tasks, MemoryBudget::default())
-    }
-
-    /// Stops the clock, and lets a burst of requests meet a pause.
-    async fn starve(application: &ApplicationPool) {
-        tokio::time::pause();
-        application.gate.pass();
-        application.gate.pass();
-        assert!(!application.prefers_reuse());
-        tokio::time::advance(STARVED_WAIT_MAX * 2).await;
-        assert!(application.prefers_reuse());
-    }
-
-    #[tokio::test]
-    async fn starved_proxy_serves_a_burst_on_the_connections_that_it_has() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let application = build_pool(&listener);
-        application.return_connection(application.connect_http1().await.unwrap());
-        starve(&application).await;
-        let serve = async |_| {
-            let connection = application.wait_for_idle(false).await?;
-            tokio::task::yield_now().await;
-            application.return_connection(connection);
-            Some(())
-        };
-        let served = join_all((0..20).map(serve)).await;
-        assert!(served.iter().flatten().count() >= 19, "at most one request may dial");
-    }
-
-    #[tokio::test]
-    async fn starved_proxy_opens_connections_one_by_one_if_none_becomes_idle() {
-        let application = build_pool(&std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        starve(&application).await;
-        let began = clock::now();
-        let wait = async |_| {
-            assert!(application.wait_for_idle(false).await.is_none());
-            began.elapsed()
-        };
-        let waits = join_all((0..1000).map(wait)).await;
-        let early = waits.iter().filter(|it| **it < STARVED_DIAL_INTERVAL * 10).count();
-        assert!((5..=10).contains(&early), "{early}");
-        assert!(waits.iter().all(|it| *it < STARVED_WAIT_MAX + STARVED_DIAL_INTERVAL));
-    }
-
-    #[tokio::test]
-    async fn request_that_has_waited_too_long_still_takes_an_idle_connection() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let application = build_pool(&listener);
-        application.return_connection(application.connect_http1().await.unwrap());
-        starve(&application).await;
-        let _earlier_request = application.next_dial.lock().await;
-        assert!(application.wait_for_idle(false).await.is_some());
-    }
-
-    #[tokio::test]
-    async fn no_request_waits_for_an_application_that_closes_its_connections() {
-        let application = build_pool(&std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        starve(&application).await;
-        for _ in 0..CLOSES_MAX {
-            assert!(application.prefers_reuse());
-            application.record_close();
-        }
-        assert!(!application.prefers_reuse());
-        assert!(matches!(application.wait_for_idle(false).now_or_never(), Some(None)));
     }
 
     #[tokio::test]

@@ -92,6 +92,11 @@ impl ConcurrencyGate {
         self.starvation.is_starved(clock::now())
     }
 
+    #[cfg(test)]
+    pub(super) fn assume_starved(&self, is_starved: bool) {
+        self.starvation.assume(is_starved);
+    }
+
     fn now(&self) -> Duration {
         clock::now().duration_since(self.origin)
     }

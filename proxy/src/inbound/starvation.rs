@@ -30,6 +30,8 @@ struct MonitorState {
     /// When the timer should fire, while it runs.
     due: Option<Instant>,
     starved_until: Instant,
+    #[cfg(test)]
+    assumed: Option<bool>,
 }
 
 impl StarvationMonitor {
@@ -39,6 +41,8 @@ impl StarvationMonitor {
             watch_until: clock::now(),
             due: None,
             starved_until: clock::now(),
+            #[cfg(test)]
+            assumed: None,
         });
         Arc::new(Self { tasks, state })
     }
@@ -60,9 +64,19 @@ impl StarvationMonitor {
 
     pub(super) fn is_starved(&self, now: Instant) -> bool {
         let state = self.state.lock();
+        #[cfg(test)]
+        if let Some(is_starved) = state.assumed {
+            return is_starved;
+        }
         // After a pause, other tasks may run before the timer's. A shutdown ends that task.
         let is_late = |due| now >= due + PAUSE_MIN && !self.tasks.shutdown().is_triggered();
         now < state.starved_until || state.due.is_some_and(is_late)
+    }
+
+    /// Replaces the measurement, which depends on what else the machine runs.
+    #[cfg(test)]
+    pub(super) fn assume(&self, is_starved: bool) {
+        self.state.lock().assumed = Some(is_starved);
     }
 
     async fn watch(self: Arc<Self>, first: Instant) {

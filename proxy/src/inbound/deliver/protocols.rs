@@ -53,12 +53,13 @@ impl InboundHandler {
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         let can_repeat = body.is_end_stream() && call.head.method.is_idempotent() && !delivery.is_retry;
-        let pooled = if self.application.prefers_reuse() {
-            let idle = self.application.wait_for_idle(!can_repeat);
-            Box::pin(unless_disconnected(idle, &mut body, respond)).await?
+        let mut turn = if self.application.gate.is_starved() {
+            let turn = self.application.queue.wait(self.application.has_idle());
+            Box::pin(unless_disconnected(turn, &mut body, respond)).await?
         } else {
-            self.application.take_idle(!can_repeat)
+            self.application.queue.skip()
         };
+        let pooled = self.application.take_idle(!can_repeat);
         let mut was_pooled = pooled.is_some();
         let mut connection = match pooled {
             Some(connection) => connection,
@@ -95,6 +96,7 @@ impl InboundHandler {
                 let text = "the application switched protocols without an upgrade request";
                 return Err(DeliveryError::NoUpgrade(StatusCode::BAD_GATEWAY, text));
             }
+            turn.record_response();
             mark_if_run_twice(respond, &mut head);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
             let head = self.finalize_response(call, delivery, head);
@@ -103,8 +105,6 @@ impl InboundHandler {
             let forwarded = exchange::forward_response(&mut upload, &mut body, to, &mut response_body, respond).await;
             if forwarded.is_ok() && keep_alive && response_body.is_end_stream() && upload.is_done() {
                 self.application.return_connection(connection);
-            } else {
-                self.application.record_close();
             }
             return Ok(forwarded?);
         }

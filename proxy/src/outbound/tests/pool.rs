@@ -1,6 +1,10 @@
-//! The connection pool: retired connections drain without blocking new ones.
+//! The connection pools: retired connections drain, and long requests block no new ones.
 
-use std::{net::SocketAddr, sync::atomic::Ordering, time::Duration};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use http_body_util::{BodyExt, Empty};
@@ -8,6 +12,7 @@ use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    sync::Barrier,
 };
 
 use super::{http::connect_http2, traffic_policy::build_test_object};
@@ -223,5 +228,28 @@ async fn requests_avoid_the_connection_of_a_large_transfer() {
             assert_eq!(requests.expect("no second connection was opened"), [1, 3]);
         }
     }
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn starved_proxy_lets_its_application_hold_many_requests() {
+    const REQUESTS: usize = 100;
+    let (mut world, all_arrived) = (ProxyTestMesh::new(), Arc::new(Barrier::new(REQUESTS)));
+    let application = world.start_custom_application(move |mut stream, _| {
+        let all_arrived = Arc::clone(&all_arrived);
+        async move {
+            while stream.read(&mut [0; 4096]).await.is_ok_and(|length| length > 0) {
+                all_arrived.wait().await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+                stream.write_all(response).await.unwrap();
+            }
+        }
+    });
+    let application = application.await;
+    let pay = world.start_workload("ep-1", "pay.shop", "eu", application);
+    pay.inbound.assume_starved(pay.application.address, true);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let responses = join_all((0..REQUESTS).map(|_| send_test_get(caller.address(), "pay.shop", "/"))).await;
+    assert!(responses.iter().all(|response| response.status == 200));
     world.tasks.shutdown().trigger();
 }

@@ -1,0 +1,134 @@
+use std::cell::{Cell, RefCell};
+
+use futures_util::{FutureExt, future::join_all};
+use tokio::{
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+
+use super::*;
+
+const MS: Duration = Duration::from_millis(1);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn build_queue() -> Arc<ReuseQueue> {
+    let tasks = TaskSupervisor::default();
+    let gate = Arc::new(ConcurrencyGate::new(tasks.clone()));
+    gate.assume_starved(true);
+    ReuseQueue::new(gate, tasks)
+}
+
+fn fill_window(queue: &ReuseQueue) -> Vec<ReuseTurn<'_>> {
+    (0..WINDOW).map(|_| queue.skip()).collect()
+}
+
+/// What the clients of a starved proxy got.
+#[derive(Debug, Default)]
+struct Outcome {
+    served: u32,
+    longest_wait: Duration,
+    connections_max: u64,
+}
+
+/// Sends a request every `gap`. The application gets the number of each.
+async fn run_load(requests: u32, gap: Duration, application: impl AsyncFn(u32)) -> Outcome {
+    let (queue, outcome, connections) = (build_queue(), RefCell::new(Outcome::default()), Cell::new(0));
+    let send = async |number| {
+        let arrived = clock::now();
+        let mut turn = queue.wait(false).await;
+        connections.set(connections.get() + 1);
+        {
+            let outcome = &mut *outcome.borrow_mut();
+            outcome.longest_wait = outcome.longest_wait.max(arrived.elapsed());
+            outcome.connections_max = outcome.connections_max.max(connections.get());
+        }
+        application(number).await;
+        turn.record_response();
+        connections.set(connections.get() - 1);
+        outcome.borrow_mut().served += 1;
+    };
+    join_all((0..requests).map(async |number| {
+        sleep(gap * number).await;
+        // The outcome counts those that were served.
+        let _ = timeout(CLIENT_TIMEOUT, send(number)).await;
+    }))
+    .await;
+    outcome.into_inner()
+}
+
+/// Like an application that is short of CPU: more connections gain nothing.
+async fn run_load_on_one_worker(requests: u32, gap: Duration, service_time: Duration) -> Outcome {
+    let worker = Semaphore::new(1);
+    run_load(requests, gap, async |_| {
+        let _worker = worker.acquire().await;
+        sleep(service_time).await;
+    })
+    .await
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_is_served_on_few_connections() {
+    let outcome = run_load_on_one_worker(1000, Duration::ZERO, MS * 2).await;
+    assert_eq!(outcome.served, 1000);
+    assert!(outcome.connections_max < 200, "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_overload_loses_only_the_excess() {
+    let outcome = run_load_on_one_worker(12_000, MS * 5, MS * 10).await;
+    assert!(outcome.served >= 6000, "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pool_grows_for_an_application_that_waits_for_something_else() {
+    for latency in [MS * 50, MS * 200, MS * 2000] {
+        let outcome = run_load(5000, MS * 2, async |_| sleep(latency).await).await;
+        assert_eq!(outcome.served, 5000);
+        assert!(outcome.longest_wait < MS * 1000, "{latency:?}: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_polls_hold_up_nobody() {
+    for every in [1, 2, 10] {
+        let latency = |number: u32| if number.is_multiple_of(every) { MS * 3000 } else { MS };
+        let outcome = run_load(2000, MS * 2, async |number| sleep(latency(number)).await).await;
+        assert_eq!(outcome.served, 2000);
+        assert!(outcome.longest_wait < MS * 1000, "one in {every}: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_waits_only_without_an_idle_connection_and_behind_others() {
+    let queue = build_queue();
+    let _running = fill_window(&queue);
+    let idle = queue.wait(true).now_or_never();
+    assert!(idle.is_some());
+    let mut first = Box::pin(queue.wait(false));
+    assert!((&mut first).now_or_never().is_none());
+    assert!(queue.wait(true).now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_response_passes_a_turn_beyond_the_window_on() {
+    let queue = build_queue();
+    let (mut old, _newer) = (fill_window(&queue), fill_window(&queue));
+    let (mut left, mut waiting) = (Box::pin(queue.wait(false)), Box::pin(queue.wait(false)));
+    assert!((&mut left).now_or_never().is_none());
+    assert!((&mut waiting).now_or_never().is_none());
+    drop(left);
+    drop(old.remove(0));
+    assert!((&mut waiting).now_or_never().is_none());
+    old.remove(0).record_response();
+    assert!(waiting.now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_requests_start_when_the_proxy_has_enough_cpu_again() {
+    let queue = build_queue();
+    let (_running, began) = (fill_window(&queue), clock::now());
+    queue.gate.assume_starved(false);
+    let _started = join_all((0..1000).map(|_| queue.wait(false))).await;
+    assert_eq!(began.elapsed(), CHECK_INTERVAL);
+    assert!(!queue.state.lock().is_watched);
+}
