@@ -375,6 +375,12 @@ impl InboundProxy {
     }
 
     #[cfg(test)]
+    pub(crate) fn assume_single_worker(&self, application: SocketAddr) {
+        let gate = ConcurrencyGate::for_single_worker(self.shared.tasks.clone());
+        self.shared.gates.lock().insert(application, Arc::new(gate));
+    }
+
+    #[cfg(test)]
     pub(crate) fn can_check_liveness(&self, application: SocketAddr) -> bool {
         self.shared.liveness_check_for(application).is_calibrated()
     }

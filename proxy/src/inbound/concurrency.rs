@@ -92,11 +92,6 @@ impl ConcurrencyGate {
         self.starvation.is_starved(clock::now())
     }
 
-    #[cfg(test)]
-    pub(super) fn assume_starved(&self, is_starved: bool) {
-        self.starvation.assume(is_starved);
-    }
-
     fn now(&self) -> Duration {
         clock::now().duration_since(self.origin)
     }
@@ -178,6 +173,35 @@ impl Drop for ConcurrencyPermit<'_> {
             gate.finish(self.admission, self.outcome, now);
         }
         wake_waiters(gate, now);
+    }
+}
+
+#[cfg(test)]
+impl ConcurrencyGate {
+    pub(super) fn assume_starved(&self, is_starved: bool) {
+        self.starvation.assume(is_starved);
+    }
+
+    /// A gate whose application has so far served one `GET /` at a time. Real latencies would depend on the machine.
+    pub(super) fn for_single_worker(tasks: TaskSupervisor) -> Self {
+        let (mut gate, mut now) = (Self::new(tasks), Duration::ZERO);
+        let caller = CallerClass {
+            is_local: true,
+            fallback: Fallback::None,
+        };
+        let (state, kind) = (gate.state.get_mut(), RequestKind::new("GET", "/"));
+        for _ in 0..5 {
+            let waiter = (|| oneshot::channel().0, oneshot::Sender::is_closed);
+            for decision in [(); 4].map(|()| state.enter(caller, kind, waiter, now)) {
+                let GateDecision::Admitted(admission) = decision else {
+                    panic!("a burst must pass")
+                };
+                now += Duration::from_secs(2);
+                state.finish(admission, AttemptOutcome::Succeeded, now);
+            }
+        }
+        gate.origin -= now;
+        gate
     }
 }
 
