@@ -10,7 +10,7 @@ use tokio::{sync::oneshot, time::Instant};
 use super::concurrency::ConcurrencyGate;
 
 /// This many requests may start after the newest one that has ended. Those that it has overtaken, such as long polls and
-/// streams, hold up nobody.
+/// streams, do not count.
 const WINDOW: u64 = 32;
 /// The pool grows by one connection for this many prompt responses, in case the application waits for something other
 /// than the CPU. If it does not, its responses get slower as the pool grows.

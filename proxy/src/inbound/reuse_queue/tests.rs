@@ -89,7 +89,7 @@ async fn pool_grows_for_an_application_that_waits_for_something_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_polls_hold_up_nobody() {
+async fn long_polls_do_not_block_other_requests() {
     for every in [1, 2, 10] {
         let latency = |number: u32| if number.is_multiple_of(every) { MS * 3000 } else { MS };
         let outcome = run_load(2000, MS * 2, async |number| sleep(latency(number)).await).await;
