@@ -30,9 +30,20 @@ fn reserve_cores(count: u32) -> SemaphorePermit<'static> {
 /// Runs a scenario for this many seconds after its event, and fails with its timeline unless all checks pass.
 #[track_caller]
 fn assert_scenario(name: &str, seconds: u32, checks: &[Check]) {
+    assert_scenario_on_cores(1, name, seconds, checks);
+}
+
+/// The same for a scenario with more than the default 100 requests per second, for which a debug binary can need a whole core.
+#[track_caller]
+fn assert_busy_scenario(name: &str, seconds: u32, checks: &[Check]) {
+    assert_scenario_on_cores(2, name, seconds, checks);
+}
+
+#[track_caller]
+fn assert_scenario_on_cores(cores: u32, name: &str, seconds: u32, checks: &[Check]) {
     let mut scenario = find_scenario(name);
     scenario.seconds = seconds;
-    let _core = reserve_cores(1);
+    let _cores = reserve_cores(cores);
     assert_checks(&scenario, checks);
 }
 
@@ -100,7 +111,7 @@ fn overload_spills_and_keeps_local_capacity_in_use() {
         FailedPercent.at_most(5.0).after(15),
         CapacityUsed(Eu, 150.0).at_least(50.0).after(15),
     ];
-    assert_scenario("overload-1.5x", 25, &checks);
+    assert_busy_scenario("overload-1.5x", 25, &checks);
 }
 
 #[test]
@@ -126,11 +137,8 @@ fn traffic_leaves_a_region_whose_grpc_calls_fail() {
 #[ignore = "real time"]
 fn spillover_passes_two_full_regions() {
     require!(NetworkNamespace, Tool("ip"));
-    let mut scenario = find_scenario("declared-full");
-    scenario.seconds = 6;
     // Most requests are shed several times before they are served.
-    let _cores = reserve_cores(2);
-    assert_checks(&scenario, &[FailedPercent.at_most(5.0)]);
+    assert_busy_scenario("declared-full", 6, &[FailedPercent.at_most(5.0)]);
 }
 
 #[test]
@@ -180,7 +188,7 @@ fn failover_takes_only_the_room_that_the_refuge_has() {
         FailedPercent.at_most(20.0).after(8),
         FailedPercent.at_most(1.0).of_client(1),
     ];
-    assert_scenario("busy-errors", 16, &checks);
+    assert_busy_scenario("busy-errors", 16, &checks);
 }
 
 #[test]
@@ -400,7 +408,7 @@ fn guests_find_the_room_of_a_refuge_whatever_their_timing() {
 fn drill_report_counts_the_requests_of_all_regions() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [Output(ExitCode).at_most(0.0), Output(ReportError).at_most(5.0)];
-    assert_scenario("drill-region", 28, &checks);
+    assert_busy_scenario("drill-region", 28, &checks);
 }
 
 #[test]
