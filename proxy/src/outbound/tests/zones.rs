@@ -1,9 +1,13 @@
 //! Tests that requests leave a zone that is busy, and a region whose zones are all down.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
 use mesh::model::CatalogResource;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpSocket, TcpStream},
+    sync::Notify,
+};
 
 use super::{
     outcomes::{add_endpoint, start_client, sum_counter},
@@ -15,9 +19,17 @@ use crate::testing::{ProxyTestMesh, build_locality, send_test_get};
 async fn request_that_would_wait_goes_to_another_zone_and_is_no_error() {
     let mut world = ProxyTestMesh::new();
     let idle = world.start_application("idle").await;
-    let busy = world.start_custom_application(|stream, _| async move {
-        let _unanswered = stream;
-        std::future::pending().await
+    let has_response = Arc::new(Notify::new());
+    let other_has_response = Arc::clone(&has_response);
+    let busy = world.start_custom_application(move |mut stream, _| {
+        let other_has_response = Arc::clone(&other_has_response);
+        async move {
+            while stream.read(&mut [0; 4096]).await.is_ok_and(|length| length > 0) {
+                other_has_response.notified().await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+                stream.write_all(response).await.unwrap();
+            }
+        }
     });
     let busy = busy.await;
     let near = world.start_workload("ep-a", "pay.shop", "eu", busy);
@@ -26,12 +38,12 @@ async fn request_that_would_wait_goes_to_another_zone_and_is_no_error() {
     other.locality = build_locality("eu", "b");
     *world.resources.last_mut().unwrap() = CatalogResource::from(other);
     let client = start_client(&mut world, 1);
-    let send = || send_test_get(client.address(), "pay.shop", "/");
-    let second = tokio::select! {
-        response = send() => response,
-        response = send() => response,
+    let send = async || {
+        let response = send_test_get(client.address(), "pay.shop", "/").await;
+        has_response.notify_one();
+        assert_eq!(response.status, 200);
     };
-    assert_eq!(second.status, 200);
+    tokio::join!(send(), send());
     assert_eq!(idle.requests.load(Ordering::Relaxed), 1);
     assert_eq!(sum_counter(&world, "isthmus_outbound_retries_total", ""), 1);
     assert_eq!(sum_counter(&world, "isthmus_", "code=\"5xx\""), 0);
