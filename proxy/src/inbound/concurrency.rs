@@ -92,6 +92,16 @@ impl ConcurrencyGate {
         self.starvation.is_starved(clock::now())
     }
 
+    /// See [`AdmissionGate::record_gave_up`].
+    pub(super) fn record_gave_up(&self, waited: Duration) {
+        self.state.lock().record_gave_up(waited, self.now());
+    }
+
+    /// See [`AdmissionGate::serves_newest_first`].
+    pub(super) fn serves_newest_first(&self) -> bool {
+        self.state.lock().serves_newest_first(self.now())
+    }
+
     fn now(&self) -> Duration {
         clock::now().duration_since(self.origin)
     }
@@ -137,10 +147,7 @@ impl Drop for QueuedRequest<'_> {
         match self.admitted.try_recv() {
             Ok(admission) => self.gate.permit(admission).finish(AttemptOutcome::Ignored),
             Err(_) if self.hold.is_some() => {}
-            Err(_) => {
-                let now = self.gate.now();
-                self.gate.state.lock().record_gave_up(now - self.since, now);
-            }
+            Err(_) => self.gate.record_gave_up(self.gate.now() - self.since),
         }
     }
 }

@@ -18,11 +18,10 @@ const RESPONSES_PER_DIAL: u64 = 8;
 const PROMPT_RESPONSE_MAX: Duration = Duration::from_secs(1);
 /// While the queue does not move, each interval starts twice as many requests as the last.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Once a request has waited this long, the newest go first. In order of arrival, all would soon be too late.
-const IN_ORDER_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The requests of one thread that wait for their turn at one application port.
 pub(super) struct ReuseQueue {
+    /// Decides whether the oldest or the newest request goes first.
     gate: Arc<ConcurrencyGate>,
     tasks: TaskSupervisor,
     /// Only locked by tasks of one thread.
@@ -32,7 +31,7 @@ pub(super) struct ReuseQueue {
 #[derive(Default)]
 struct QueueState {
     /// Each receives the number of its turn.
-    waiters: VecDeque<(Instant, oneshot::Sender<u64>)>,
+    waiters: VecDeque<oneshot::Sender<u64>>,
     /// The number of the newest turn, and of the newest that has ended.
     newest: u64,
     newest_ended: u64,
@@ -46,14 +45,14 @@ impl QueueState {
     }
 
     /// Returns `false` if no request waits.
-    fn start_next(&mut self) -> bool {
+    fn start_next(&mut self, gate: &ConcurrencyGate) -> bool {
         loop {
-            while self.waiters.pop_front_if(|(_, waiter)| waiter.is_closed()).is_some() {}
-            let next = match self.waiters.front() {
-                Some((since, _)) if since.elapsed() >= IN_ORDER_WAIT_MAX => self.waiters.pop_back(),
-                _ => self.waiters.pop_front(),
+            while self.waiters.pop_front_if(|waiter| waiter.is_closed()).is_some() {}
+            let next = match self.waiters.len() > 1 && gate.serves_newest_first() {
+                true => self.waiters.pop_back(),
+                false => self.waiters.pop_front(),
             };
-            let Some((_, waiter)) = next else { return false };
+            let Some(waiter) = next else { return false };
             if waiter.send(self.newest + 1).is_ok() {
                 self.newest += 1;
                 return true;
@@ -61,9 +60,9 @@ impl QueueState {
         }
     }
 
-    fn start_up_to(&mut self, count: u64) {
+    fn start_up_to(&mut self, count: u64, gate: &ConcurrencyGate) {
         for _ in 0..count {
-            if !self.start_next() {
+            if !self.start_next(gate) {
                 return;
             }
         }
@@ -85,12 +84,15 @@ impl ReuseQueue {
 
     /// Waits until a request may take an idle connection, or open one if there is none.
     pub(super) async fn wait(self: &Arc<Self>, has_idle_connection: bool) -> ReuseTurn<'_> {
-        if let Some(started) = self.enqueue(has_idle_connection)
-            && let Ok(number) = started.await
-        {
-            return ReuseTurn::new(self, number, Some(clock::now()));
+        let Some(started) = self.enqueue(has_idle_connection) else {
+            return self.skip();
+        };
+        // The turn exists before it has a number, so that it notices a client that leaves meanwhile.
+        let mut turn = ReuseTurn::new(self, 0, Some(clock::now()));
+        if let Ok(number) = started.await {
+            (turn.number, turn.started) = (number, Some(clock::now()));
         }
-        self.skip()
+        turn
     }
 
     fn enqueue(self: &Arc<Self>, has_idle_connection: bool) -> Option<oneshot::Receiver<u64>> {
@@ -99,7 +101,7 @@ impl ReuseQueue {
             return None;
         }
         let (waiter, started) = oneshot::channel();
-        state.waiters.push_back((clock::now(), waiter));
+        state.waiters.push_back(waiter);
         if !std::mem::replace(&mut state.is_watched, true) {
             let watch = Arc::clone(self).watch(state.newest.saturating_sub(WINDOW));
             self.tasks.spawn("inbound-reuse", ExitPolicy::Ignore, watch);
@@ -117,7 +119,7 @@ impl ReuseQueue {
             let has_moved = state.newest_ended > seen;
             seen = seen.max(state.newest_ended);
             batch = if has_moved { 0 } else { (batch * 2).max(1) };
-            state.start_up_to(if is_starved { batch } else { u64::MAX });
+            state.start_up_to(if is_starved { batch } else { u64::MAX }, &self.gate);
             if state.waiters.is_empty() {
                 state.is_watched = false;
                 return;
@@ -130,17 +132,19 @@ impl ReuseQueue {
 pub(super) struct ReuseTurn<'a> {
     queue: &'a ReuseQueue,
     number: u64,
-    /// Set if the request had to wait.
+    /// When its wait began and ended, if it had to wait.
+    queued: Option<Instant>,
     started: Option<Instant>,
     has_response: bool,
 }
 
 impl<'a> ReuseTurn<'a> {
-    fn new(queue: &'a ReuseQueue, number: u64, started: Option<Instant>) -> Self {
+    fn new(queue: &'a ReuseQueue, number: u64, queued: Option<Instant>) -> Self {
         Self {
             queue,
             number,
-            started,
+            queued,
+            started: None,
             has_response: false,
         }
     }
@@ -152,7 +156,7 @@ impl<'a> ReuseTurn<'a> {
             let mut state = self.queue.state.lock();
             state.prompt_responses += 1;
             if state.prompt_responses.is_multiple_of(RESPONSES_PER_DIAL) {
-                state.start_next();
+                state.start_next(&self.queue.gate);
             }
         }
     }
@@ -160,12 +164,14 @@ impl<'a> ReuseTurn<'a> {
 
 impl Drop for ReuseTurn<'_> {
     fn drop(&mut self) {
-        let mut state = self.queue.state.lock();
+        let (gate, mut state) = (&self.queue.gate, self.queue.state.lock());
         state.newest_ended = state.newest_ended.max(self.number);
         if self.has_response {
-            state.start_next();
+            state.start_next(gate);
+        } else if let Some(queued) = self.queued {
+            gate.record_gave_up(self.started.unwrap_or_else(clock::now) - queued);
         }
-        while state.is_window_open() && state.start_next() {}
+        while state.is_window_open() && state.start_next(gate) {}
     }
 }
 

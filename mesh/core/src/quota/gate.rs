@@ -184,7 +184,7 @@ impl<W> AdmissionGate<W> {
         let class = self.waiters.iter().position(|waiters| !waiters.is_empty())?;
         let is_guest = class == 1 && now < self.local_until;
         // Guests leave after their hold, so the oldest is always about to.
-        let next = match is_guest || now < self.newest_first_until {
+        let next = match is_guest || self.serves_newest_first(now) {
             true => self.waiters[class].len() - 1,
             false => 0,
         };
@@ -202,6 +202,12 @@ impl<W> AdmissionGate<W> {
         if waited >= GIVE_UP_WAIT_MIN {
             self.newest_first_until = now + NEWEST_FIRST_TIME;
         }
+    }
+
+    /// Whether a client has recently given up waiting.
+    #[must_use]
+    pub fn serves_newest_first(&self, now: Duration) -> bool {
+        now < self.newest_first_until
     }
 
     /// Ends a request when its response begins, so that long responses hold no slot.

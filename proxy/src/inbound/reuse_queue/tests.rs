@@ -31,7 +31,7 @@ struct Outcome {
 }
 
 /// Sends a request every `gap`. The application gets the number of each.
-async fn run_load(requests: u32, gap: Duration, application: impl AsyncFn(u32)) -> Outcome {
+async fn run_load(requests: u32, gap: Duration, patience: Duration, application: impl AsyncFn(u32)) -> Outcome {
     let (queue, outcome, connections) = (build_queue(), RefCell::new(Outcome::default()), Cell::new(0));
     let send = async |number| {
         let arrived = clock::now();
@@ -50,16 +50,16 @@ async fn run_load(requests: u32, gap: Duration, application: impl AsyncFn(u32)) 
     join_all((0..requests).map(async |number| {
         sleep(gap * number).await;
         // The outcome counts those that were served.
-        let _ = timeout(CLIENT_TIMEOUT, send(number)).await;
+        let _ = timeout(patience, send(number)).await;
     }))
     .await;
     outcome.into_inner()
 }
 
 /// Like an application that is short of CPU: more connections gain nothing.
-async fn run_load_on_one_worker(requests: u32, gap: Duration, service_time: Duration) -> Outcome {
+async fn run_load_on_one_worker(requests: u32, gap: Duration, patience: Duration, service_time: Duration) -> Outcome {
     let worker = Semaphore::new(1);
-    run_load(requests, gap, async |_| {
+    run_load(requests, gap, patience, async |_| {
         let _worker = worker.acquire().await;
         sleep(service_time).await;
     })
@@ -68,21 +68,30 @@ async fn run_load_on_one_worker(requests: u32, gap: Duration, service_time: Dura
 
 #[tokio::test(start_paused = true)]
 async fn backlog_is_served_on_few_connections() {
-    let outcome = run_load_on_one_worker(1000, Duration::ZERO, MS * 2).await;
+    let outcome = run_load_on_one_worker(1000, Duration::ZERO, CLIENT_TIMEOUT, MS * 2).await;
     assert_eq!(outcome.served, 1000);
     assert!(outcome.connections_max < 200, "{outcome:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn lasting_overload_loses_only_the_excess() {
-    let outcome = run_load_on_one_worker(12_000, MS * 5, MS * 10).await;
-    assert!(outcome.served >= 6000, "{outcome:?}");
+async fn lasting_overload_loses_only_the_excess_whatever_the_timeout() {
+    for patience in [MS * 1000, MS * 2000, MS * 3000, CLIENT_TIMEOUT, MS * 15_000] {
+        let outcome = run_load_on_one_worker(12_000, MS * 5, patience, MS * 10).await;
+        assert!(outcome.served >= 5900, "{patience:?}: {outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_that_clients_outlast_loses_nothing() {
+    // The last request finds 13 s of work ahead of it.
+    let outcome = run_load_on_one_worker(2600, MS * 5, MS * 15_000, MS * 10).await;
+    assert_eq!(outcome.served, 2600, "{outcome:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn pool_grows_for_an_application_that_waits_for_something_else() {
     for latency in [MS * 50, MS * 200, MS * 2000] {
-        let outcome = run_load(5000, MS * 2, async |_| sleep(latency).await).await;
+        let outcome = run_load(5000, MS * 2, CLIENT_TIMEOUT, async |_| sleep(latency).await).await;
         assert_eq!(outcome.served, 5000);
         assert!(outcome.longest_wait < MS * 1000, "{latency:?}: {outcome:?}");
     }
@@ -92,7 +101,10 @@ async fn pool_grows_for_an_application_that_waits_for_something_else() {
 async fn long_polls_do_not_block_other_requests() {
     for every in [1, 2, 10] {
         let latency = |number: u32| if number.is_multiple_of(every) { MS * 3000 } else { MS };
-        let outcome = run_load(2000, MS * 2, async |number| sleep(latency(number)).await).await;
+        let outcome = run_load(2000, MS * 2, CLIENT_TIMEOUT, async |number| {
+            sleep(latency(number)).await
+        })
+        .await;
         assert_eq!(outcome.served, 2000);
         assert!(outcome.longest_wait < MS * 1000, "one in {every}: {outcome:?}");
     }

@@ -253,3 +253,21 @@ async fn starved_proxy_lets_its_application_hold_many_requests() {
     assert!(responses.iter().all(|response| response.status == 200));
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn starved_proxy_serves_an_application_that_closes_its_connections() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_custom_application(|mut stream, _| async move {
+        if stream.read(&mut [0; 4096]).await.is_ok_and(|length| length > 0) {
+            let response = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+            stream.write_all(response).await.unwrap();
+        }
+    });
+    let application = application.await;
+    let pay = world.start_workload("ep-1", "pay.shop", "eu", application);
+    pay.inbound.assume_starved(pay.application.address, true);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let responses = join_all((0..100).map(|_| send_test_get(caller.address(), "pay.shop", "/"))).await;
+    assert!(responses.iter().all(|response| response.status == 200));
+    world.tasks.shutdown().trigger();
+}
