@@ -119,8 +119,10 @@ impl ApplicationPool {
         }
     }
 
-    pub(super) fn has_idle(&self) -> bool {
-        !self.idle_connections.lock().is_empty()
+    /// Whether [`Self::take_idle`] has a connection to try.
+    pub(super) fn has_idle(&self, must_be_fresh: bool) -> bool {
+        let newest = self.idle_connections.lock().last().map(|(_, since)| *since);
+        newest.is_some_and(|since| !must_be_fresh || since.elapsed() < FRESH_IDLE_MAX)
     }
 
     pub(crate) async fn dial(&self) -> Result<TcpStream, DialError> {
@@ -188,6 +190,19 @@ mod tests {
         let gate = Arc::new(ConcurrencyGate::new(tasks.clone()));
         let liveness = LivenessCheck::new(port.application, tasks.clone());
         ApplicationPool::new(&port, &settings, gate, liveness, tasks, MemoryBudget::default())
+    }
+
+    #[tokio::test]
+    async fn old_connection_is_idle_only_for_a_request_that_can_be_repeated() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let application = build_pool(&listener);
+        let connection = application.connect_http1().await.unwrap();
+        tokio::time::pause();
+        application.return_connection(connection);
+        assert!(application.has_idle(true));
+        tokio::time::advance(FRESH_IDLE_MAX).await;
+        assert!(!application.has_idle(true) && application.take_idle(true).is_none());
+        assert!(application.has_idle(false) && application.take_idle(false).is_some());
     }
 
     #[tokio::test]

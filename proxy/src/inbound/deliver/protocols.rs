@@ -54,7 +54,7 @@ impl InboundHandler {
     ) -> Result<(), DeliveryError> {
         let can_repeat = body.is_end_stream() && call.head.method.is_idempotent() && !delivery.is_retry;
         let mut turn = if self.application.gate.is_starved() {
-            let turn = self.application.queue.wait(self.application.has_idle());
+            let turn = self.application.queue.wait(self.application.has_idle(!can_repeat));
             Box::pin(unless_disconnected(turn, &mut body, respond)).await?
         } else {
             self.application.queue.skip()
