@@ -5,7 +5,10 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use mesh::runtime::{ExitPolicy, TaskSupervisor, clock};
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
 
 use super::concurrency::ConcurrencyGate;
 
@@ -18,6 +21,10 @@ const RESPONSES_PER_DIAL: u64 = 8;
 const PROMPT_RESPONSE_MAX: Duration = Duration::from_secs(1);
 /// While the queue does not move, each interval starts twice as many requests as the last.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// An application that always takes this long needs more connections, so its responses do not count as movement.
+const SLOW_RESPONSE_MIN: Duration = Duration::from_millis(250);
+/// Newer requests could keep one waiting forever, and with it the entries of those behind it that have left.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The requests of one thread that wait for their turn at one application port.
 pub(super) struct ReuseQueue {
@@ -35,6 +42,10 @@ struct QueueState {
     /// The number of the newest turn, and of the newest that has ended.
     newest: u64,
     newest_ended: u64,
+    /// The newest that has ended, except with a response that was as slow as usual.
+    newest_progress: u64,
+    /// A moving average of the application's latency while the proxy has enough CPU.
+    usual_latency: Option<Duration>,
     prompt_responses: u64,
     is_watched: bool,
 }
@@ -42,6 +53,14 @@ struct QueueState {
 impl QueueState {
     fn is_window_open(&self) -> bool {
         self.newest - self.newest_ended < WINDOW
+    }
+
+    fn record_usual_latency(&mut self, latency: Duration) {
+        self.usual_latency = Some((self.usual_latency.unwrap_or(latency) * 15 + latency) / 16);
+    }
+
+    fn is_slow_as_usual(&self, latency: Duration) -> bool {
+        (SLOW_RESPONSE_MIN..self.usual_latency.unwrap_or_default() * 2).contains(&latency)
     }
 
     /// Returns `false` if no request waits.
@@ -75,23 +94,29 @@ impl ReuseQueue {
         Arc::new(Self { gate, tasks, state })
     }
 
-    /// Starts a request without waiting.
+    /// Starts a request of a proxy that has enough CPU.
     pub(super) fn skip(&self) -> ReuseTurn<'_> {
+        ReuseTurn::new(self, self.take_number(), TurnKind::Normal)
+    }
+
+    fn take_number(&self) -> u64 {
         let mut state = self.state.lock();
         state.newest += 1;
-        ReuseTurn::new(self, state.newest, None)
+        state.newest
     }
 
     /// Waits until a request may take an idle connection, or open one if there is none.
     pub(super) async fn wait(self: &Arc<Self>, has_idle_connection: bool) -> ReuseTurn<'_> {
         let Some(started) = self.enqueue(has_idle_connection) else {
-            return self.skip();
+            return ReuseTurn::new(self, self.take_number(), TurnKind::Immediate);
         };
         // The turn exists before it has a number, so that it notices a client that leaves meanwhile.
-        let mut turn = ReuseTurn::new(self, 0, Some(clock::now()));
-        if let Ok(number) = started.await {
-            (turn.number, turn.started) = (number, Some(clock::now()));
-        }
+        let mut turn = ReuseTurn::new(self, 0, TurnKind::Waiting);
+        turn.number = match timeout(WAIT_MAX, started).await {
+            Ok(Ok(number)) => number,
+            _ => self.take_number(),
+        };
+        (turn.kind, turn.started) = (TurnKind::Waited(turn.started.elapsed()), clock::now());
         turn
     }
 
@@ -116,10 +141,15 @@ impl ReuseQueue {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let is_starved = self.gate.is_starved();
             let mut state = self.state.lock();
-            let has_moved = state.newest_ended > seen;
-            seen = seen.max(state.newest_ended);
-            batch = if has_moved { 0 } else { (batch * 2).max(1) };
-            state.start_up_to(if is_starved { batch } else { u64::MAX }, &self.gate);
+            let has_moved = state.newest_progress > seen;
+            seen = seen.max(state.newest_progress);
+            batch = match (is_starved, has_moved) {
+                (true, true) => 0,
+                (true, false) => (batch * 2).max(1),
+                // The whole backlog at once could starve the proxy again.
+                (false, _) => (batch * 2).max(WINDOW),
+            };
+            state.start_up_to(batch, &self.gate);
             if state.waiters.is_empty() {
                 state.is_watched = false;
                 return;
@@ -132,32 +162,46 @@ impl ReuseQueue {
 pub(super) struct ReuseTurn<'a> {
     queue: &'a ReuseQueue,
     number: u64,
-    /// When its wait began and ended, if it had to wait.
-    queued: Option<Instant>,
-    started: Option<Instant>,
-    has_response: bool,
+    kind: TurnKind,
+    /// When its wait ended, or else when it arrived.
+    started: Instant,
+    latency: Option<Duration>,
+}
+
+#[derive(Clone, Copy)]
+enum TurnKind {
+    /// The proxy had enough CPU, so the latency is the application's own.
+    Normal,
+    /// The proxy was starved, but the request did not have to wait.
+    Immediate,
+    Waiting,
+    Waited(Duration),
 }
 
 impl<'a> ReuseTurn<'a> {
-    fn new(queue: &'a ReuseQueue, number: u64, queued: Option<Instant>) -> Self {
+    fn new(queue: &'a ReuseQueue, number: u64, kind: TurnKind) -> Self {
         Self {
             queue,
             number,
-            queued,
-            started: None,
-            has_response: false,
+            kind,
+            started: clock::now(),
+            latency: None,
         }
     }
 
     /// Only a request with a response passes its turn on, so the pool shrinks when clients give up.
     pub(super) fn record_response(&mut self) {
-        self.has_response = true;
-        if self.started.is_some_and(|it| it.elapsed() < PROMPT_RESPONSE_MAX) {
-            let mut state = self.queue.state.lock();
-            state.prompt_responses += 1;
-            if state.prompt_responses.is_multiple_of(RESPONSES_PER_DIAL) {
-                state.start_next(&self.queue.gate);
+        let (latency, mut state) = (self.started.elapsed(), self.queue.state.lock());
+        self.latency = Some(latency);
+        match self.kind {
+            TurnKind::Normal => state.record_usual_latency(latency),
+            TurnKind::Waited(_) if latency < PROMPT_RESPONSE_MAX => {
+                state.prompt_responses += 1;
+                if state.prompt_responses.is_multiple_of(RESPONSES_PER_DIAL) {
+                    state.start_next(&self.queue.gate);
+                }
             }
+            _ => {}
         }
     }
 }
@@ -166,10 +210,16 @@ impl Drop for ReuseTurn<'_> {
     fn drop(&mut self) {
         let (gate, mut state) = (&self.queue.gate, self.queue.state.lock());
         state.newest_ended = state.newest_ended.max(self.number);
-        if self.has_response {
-            state.start_next(gate);
-        } else if let Some(queued) = self.queued {
-            gate.record_gave_up(self.started.unwrap_or_else(clock::now) - queued);
+        if !self.latency.is_some_and(|latency| state.is_slow_as_usual(latency)) {
+            state.newest_progress = state.newest_progress.max(self.number);
+        }
+        match (self.latency, self.kind) {
+            (Some(_), _) => {
+                state.start_next(gate);
+            }
+            (None, TurnKind::Waiting) => gate.record_gave_up(self.started.elapsed()),
+            (None, TurnKind::Waited(waited)) => gate.record_gave_up(waited),
+            (None, TurnKind::Normal | TurnKind::Immediate) => {}
         }
         while state.is_window_open() && state.start_next(gate) {}
     }

@@ -98,6 +98,52 @@ async fn pool_grows_for_an_application_that_waits_for_something_else() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn warm_pool_of_a_slow_application_grows_with_its_load() {
+    for (latency, old_gap, new_gap) in [(MS * 2000, MS * 66, MS * 10), (MS * 800, MS * 10, MS * 2)] {
+        let queue = build_queue();
+        let before = join_all((0..200).map(async |number| {
+            sleep(old_gap * number).await;
+            let mut turn = queue.skip();
+            sleep(latency).await;
+            turn.record_response();
+        }));
+        let starved = join_all((0..2000).map(async |number| {
+            sleep(old_gap * 200 + new_gap * number).await;
+            let arrived = clock::now();
+            let mut turn = queue.wait(false).await;
+            let waited = arrived.elapsed();
+            sleep(latency).await;
+            turn.record_response();
+            waited
+        }));
+        let longest_wait = tokio::join!(before, starved).1.into_iter().max().unwrap();
+        assert!(longest_wait < MS * 1000, "{latency:?}: {longest_wait:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn patient_request_starts_although_newer_ones_keep_coming() {
+    let queue = build_queue();
+    let (mut running, began) = (fill_window(&queue), clock::now());
+    let overtake = async {
+        loop {
+            queue.gate.record_gave_up(CLIENT_TIMEOUT);
+            let end_one = async {
+                sleep(MS * 10).await;
+                running.remove(0);
+            };
+            let (turn, ()) = tokio::join!(queue.wait(false), end_one);
+            running.push(turn);
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = queue.wait(false) => assert_eq!(began.elapsed(), WAIT_MAX),
+        () = overtake => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_polls_do_not_block_other_requests() {
     for every in [1, 2, 10] {
         let latency = |number: u32| if number.is_multiple_of(every) { MS * 3000 } else { MS };
@@ -136,11 +182,11 @@ async fn only_a_response_passes_a_turn_beyond_the_window_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_requests_start_when_the_proxy_has_enough_cpu_again() {
+async fn backlog_starts_in_doubling_batches_when_the_proxy_has_enough_cpu_again() {
     let queue = build_queue();
     let (_running, began) = (fill_window(&queue), clock::now());
     queue.gate.assume_starved(false);
-    let _started = join_all((0..1000).map(|_| queue.wait(false))).await;
-    assert_eq!(began.elapsed(), CHECK_INTERVAL);
+    let _started = join_all((0..WINDOW * 31).map(|_| queue.wait(false))).await;
+    assert_eq!(began.elapsed(), CHECK_INTERVAL * 5);
     assert!(!queue.state.lock().is_watched);
 }
