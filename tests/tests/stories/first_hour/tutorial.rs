@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Runs a command to its end. One that only reads is repeated until an earlier change has arrived.
+/// Runs a command to its end. One that only reads is repeated until an earlier change has arrived, and a drill until a
+/// busy machine has sent it enough requests.
 fn run_step(home: &Path, command: &str, step: &ReadmeStep) {
     let begun = clock::now();
     let only_reads = step.command.contains("curl ") || step.command.contains(" why ");
@@ -10,7 +11,8 @@ fn run_step(home: &Path, command: &str, step: &ReadmeStep) {
         let mut terminal = ShellSession::open(home, command);
         let code = terminal.wait_for_exit();
         let is_as_shown = code == 0 && terminal.find_missing_line(&step.prints).is_none();
-        if is_as_shown || !only_reads || begun.elapsed() > TEST_TIMEOUT {
+        let may_repeat = only_reads || terminal.output().contains("repeat the drill under load");
+        if is_as_shown || !may_repeat || begun.elapsed() > TEST_TIMEOUT {
             assert_eq!(code, 0, "{command}:\n{}", terminal.output());
             return terminal.wait_for_lines(&step.prints);
         }
