@@ -94,9 +94,9 @@ impl ReuseQueue {
         Arc::new(Self { gate, tasks, state })
     }
 
-    /// Starts a request of a proxy that has enough CPU.
+    /// Starts a request at once.
     pub(super) fn skip(&self) -> ReuseTurn<'_> {
-        ReuseTurn::new(self, self.take_number(), TurnKind::Normal)
+        ReuseTurn::new(self, self.take_number(), TurnKind::Immediate)
     }
 
     fn take_number(&self) -> u64 {
@@ -108,7 +108,7 @@ impl ReuseQueue {
     /// Waits until a request may take an idle connection, or open one if there is none.
     pub(super) async fn wait(self: &Arc<Self>, has_idle_connection: bool) -> ReuseTurn<'_> {
         let Some(started) = self.enqueue(has_idle_connection) else {
-            return ReuseTurn::new(self, self.take_number(), TurnKind::Immediate);
+            return self.skip();
         };
         // The turn exists before it has a number, so that it notices a client that leaves meanwhile.
         let mut turn = ReuseTurn::new(self, 0, TurnKind::Waiting);
@@ -170,9 +170,6 @@ pub(super) struct ReuseTurn<'a> {
 
 #[derive(Clone, Copy)]
 enum TurnKind {
-    /// The proxy had enough CPU, so the latency is the application's own.
-    Normal,
-    /// The proxy was starved, but the request did not have to wait.
     Immediate,
     Waiting,
     Waited(Duration),
@@ -194,7 +191,8 @@ impl<'a> ReuseTurn<'a> {
         let (latency, mut state) = (self.started.elapsed(), self.queue.state.lock());
         self.latency = Some(latency);
         match self.kind {
-            TurnKind::Normal => state.record_usual_latency(latency),
+            // Checked at the end, because a pause may begin after the request has.
+            TurnKind::Immediate if !self.queue.gate.is_starved() => state.record_usual_latency(latency),
             TurnKind::Waited(_) if latency < PROMPT_RESPONSE_MAX => {
                 state.prompt_responses += 1;
                 if state.prompt_responses.is_multiple_of(RESPONSES_PER_DIAL) {
@@ -219,7 +217,7 @@ impl Drop for ReuseTurn<'_> {
             }
             (None, TurnKind::Waiting) => gate.record_gave_up(self.started.elapsed()),
             (None, TurnKind::Waited(waited)) => gate.record_gave_up(waited),
-            (None, TurnKind::Normal | TurnKind::Immediate) => {}
+            (None, TurnKind::Immediate) => {}
         }
         while state.is_window_open() && state.start_next(gate) {}
     }

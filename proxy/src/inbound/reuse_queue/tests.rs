@@ -30,9 +30,13 @@ struct Outcome {
     connections_max: u64,
 }
 
-/// Sends a request every `gap`. The application gets the number of each.
+/// Sends a request every `gap`, after one that a pause has delayed. The application gets the number of each.
 async fn run_load(requests: u32, gap: Duration, patience: Duration, application: impl AsyncFn(u32)) -> Outcome {
     let (queue, outcome, connections) = (build_queue(), RefCell::new(Outcome::default()), Cell::new(0));
+    let mut delayed = queue.skip();
+    sleep(MS * 1000).await;
+    delayed.record_response();
+    drop(delayed);
     let send = async |number| {
         let arrived = clock::now();
         let mut turn = queue.wait(false).await;
@@ -74,10 +78,18 @@ async fn backlog_is_served_on_few_connections() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pause_does_not_make_the_application_seem_slow() {
+    // A full window then takes longer than `SLOW_RESPONSE_MIN`.
+    let outcome = run_load_on_one_worker(450, Duration::ZERO, CLIENT_TIMEOUT, MS * 10).await;
+    assert_eq!(outcome.served, 450);
+    assert!(outcome.connections_max < 100, "{outcome:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn lasting_overload_loses_only_the_excess_whatever_the_timeout() {
     for patience in [MS * 1000, MS * 2000, MS * 3000, CLIENT_TIMEOUT, MS * 15_000] {
         let outcome = run_load_on_one_worker(12_000, MS * 5, patience, MS * 10).await;
-        assert!(outcome.served >= 5900, "{patience:?}: {outcome:?}");
+        assert!(outcome.served >= 6000, "{patience:?}: {outcome:?}");
     }
 }
 
@@ -101,6 +113,7 @@ async fn pool_grows_for_an_application_that_waits_for_something_else() {
 async fn warm_pool_of_a_slow_application_grows_with_its_load() {
     for (latency, old_gap, new_gap) in [(MS * 2000, MS * 66, MS * 10), (MS * 800, MS * 10, MS * 2)] {
         let queue = build_queue();
+        queue.gate.assume_starved(false);
         let before = join_all((0..200).map(async |number| {
             sleep(old_gap * number).await;
             let mut turn = queue.skip();
@@ -109,6 +122,7 @@ async fn warm_pool_of_a_slow_application_grows_with_its_load() {
         }));
         let starved = join_all((0..2000).map(async |number| {
             sleep(old_gap * 200 + new_gap * number).await;
+            queue.gate.assume_starved(true);
             let arrived = clock::now();
             let mut turn = queue.wait(false).await;
             let waited = arrived.elapsed();
