@@ -44,8 +44,7 @@ struct QueueState {
     newest_ended: u64,
     /// The newest that has ended, except with a response that was as slow as usual.
     newest_progress: u64,
-    /// A moving average of the application's latency while the proxy has enough CPU.
-    usual_latency: Option<Duration>,
+    usual_duration: UsualDuration,
     prompt_responses: u64,
     is_watched: bool,
 }
@@ -53,14 +52,6 @@ struct QueueState {
 impl QueueState {
     fn is_window_open(&self) -> bool {
         self.newest - self.newest_ended < WINDOW
-    }
-
-    fn record_usual_latency(&mut self, latency: Duration) {
-        self.usual_latency = Some((self.usual_latency.unwrap_or(latency) * 15 + latency) / 16);
-    }
-
-    fn is_slow_as_usual(&self, latency: Duration) -> bool {
-        (SLOW_RESPONSE_MIN..self.usual_latency.unwrap_or_default() * 2).contains(&latency)
     }
 
     /// Returns `false` if no request waits.
@@ -85,6 +76,31 @@ impl QueueState {
                 return;
             }
         }
+    }
+}
+
+/// How long the application keeps a connection busy for a response, without the proxy's pauses.
+#[derive(Default)]
+struct UsualDuration {
+    /// A moving average of the responses that ended while the proxy was not starved.
+    average: Duration,
+    /// A lower bound for a proxy that has always been starved.
+    shortest: Option<Duration>,
+}
+
+impl UsualDuration {
+    fn record(&mut self, duration: Duration, is_starved: bool) {
+        self.shortest = Some(self.shortest.unwrap_or(duration).min(duration));
+        if !is_starved {
+            // One long poll must not make all responses seem slow.
+            let sample = duration.min(self.average * 2 + SLOW_RESPONSE_MIN);
+            self.average = (self.average * 15 + sample) / 16;
+        }
+    }
+
+    fn is_slow_as_usual(&self, duration: Duration) -> bool {
+        let usual = self.average.max(self.shortest.unwrap_or_default());
+        (SLOW_RESPONSE_MIN..usual * 2).contains(&duration)
     }
 }
 
@@ -165,7 +181,7 @@ pub(super) struct ReuseTurn<'a> {
     kind: TurnKind,
     /// When its wait ended, or else when it arrived.
     started: Instant,
-    latency: Option<Duration>,
+    has_response: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -182,42 +198,39 @@ impl<'a> ReuseTurn<'a> {
             number,
             kind,
             started: clock::now(),
-            latency: None,
+            has_response: false,
         }
     }
 
     /// Only a request with a response passes its turn on, so the pool shrinks when clients give up.
     pub(super) fn record_response(&mut self) {
-        let (latency, mut state) = (self.started.elapsed(), self.queue.state.lock());
-        self.latency = Some(latency);
-        match self.kind {
-            // Checked at the end, because a pause may begin after the request has.
-            TurnKind::Immediate if !self.queue.gate.is_starved() => state.record_usual_latency(latency),
-            TurnKind::Waited(_) if latency < PROMPT_RESPONSE_MAX => {
-                state.prompt_responses += 1;
-                if state.prompt_responses.is_multiple_of(RESPONSES_PER_DIAL) {
-                    state.start_next(&self.queue.gate);
-                }
+        self.has_response = true;
+        if matches!(self.kind, TurnKind::Waited(_)) && self.started.elapsed() < PROMPT_RESPONSE_MAX {
+            let mut state = self.queue.state.lock();
+            state.prompt_responses += 1;
+            if state.prompt_responses.is_multiple_of(RESPONSES_PER_DIAL) {
+                state.start_next(&self.queue.gate);
             }
-            _ => {}
         }
     }
 }
 
 impl Drop for ReuseTurn<'_> {
     fn drop(&mut self) {
-        let (gate, mut state) = (&self.queue.gate, self.queue.state.lock());
+        let (gate, duration) = (&self.queue.gate, self.started.elapsed());
+        let mut state = self.queue.state.lock();
         state.newest_ended = state.newest_ended.max(self.number);
-        if !self.latency.is_some_and(|latency| state.is_slow_as_usual(latency)) {
+        if !(self.has_response && state.usual_duration.is_slow_as_usual(duration)) {
             state.newest_progress = state.newest_progress.max(self.number);
         }
-        match (self.latency, self.kind) {
-            (Some(_), _) => {
+        match self.kind {
+            _ if self.has_response => {
+                state.usual_duration.record(duration, gate.is_starved());
                 state.start_next(gate);
             }
-            (None, TurnKind::Waiting) => gate.record_gave_up(self.started.elapsed()),
-            (None, TurnKind::Waited(waited)) => gate.record_gave_up(waited),
-            (None, TurnKind::Immediate) => {}
+            TurnKind::Waiting => gate.record_gave_up(duration),
+            TurnKind::Waited(waited) => gate.record_gave_up(waited),
+            TurnKind::Immediate => {}
         }
         while state.is_window_open() && state.start_next(gate) {}
     }

@@ -109,29 +109,53 @@ async fn pool_grows_for_an_application_that_waits_for_something_else() {
     }
 }
 
+/// The longest wait after a steady load has risen fivefold in a starved proxy. The application holds each turn.
+async fn measure_wait_after_rise(
+    was_starved: bool,
+    gap: Duration,
+    application: impl AsyncFn(ReuseTurn<'_>),
+) -> Duration {
+    let queue = build_queue();
+    queue.gate.assume_starved(was_starved);
+    let before = join_all((0..200).map(async |number| {
+        sleep(gap * number).await;
+        application(queue.skip()).await;
+    }));
+    let after = join_all((0..2000).map(async |number| {
+        sleep(gap * 200 + gap / 5 * number).await;
+        queue.gate.assume_starved(true);
+        let arrived = clock::now();
+        let turn = queue.wait(false).await;
+        let waited = arrived.elapsed();
+        application(turn).await;
+        waited
+    }));
+    tokio::join!(before, after).1.into_iter().max().unwrap()
+}
+
 #[tokio::test(start_paused = true)]
 async fn warm_pool_of_a_slow_application_grows_with_its_load() {
-    for (latency, old_gap, new_gap) in [(MS * 2000, MS * 66, MS * 10), (MS * 800, MS * 10, MS * 2)] {
-        let queue = build_queue();
-        queue.gate.assume_starved(false);
-        let before = join_all((0..200).map(async |number| {
-            sleep(old_gap * number).await;
-            let mut turn = queue.skip();
-            sleep(latency).await;
-            turn.record_response();
-        }));
-        let starved = join_all((0..2000).map(async |number| {
-            sleep(old_gap * 200 + new_gap * number).await;
-            queue.gate.assume_starved(true);
-            let arrived = clock::now();
-            let mut turn = queue.wait(false).await;
-            let waited = arrived.elapsed();
-            sleep(latency).await;
-            turn.record_response();
-            waited
-        }));
-        let longest_wait = tokio::join!(before, starved).1.into_iter().max().unwrap();
-        assert!(longest_wait < MS * 1000, "{latency:?}: {longest_wait:?}");
+    for (head, body, gap) in [(2000, 0, 65), (800, 0, 10), (5, 2000, 65)] {
+        for was_starved in [false, true] {
+            let application = async |mut turn: ReuseTurn<'_>| {
+                sleep(MS * head).await;
+                turn.record_response();
+                sleep(MS * body).await;
+            };
+            let waited = measure_wait_after_rise(was_starved, MS * gap, application).await;
+            assert!(waited < MS * 1000, "{head} + {body} ms, {was_starved}: {waited:?}");
+        }
+    }
+}
+
+#[test]
+fn usual_duration_is_that_of_most_responses() {
+    for (most, rare, is_slow) in [(MS, MS * 30_000, false), (MS * 2000, MS, true)] {
+        let mut usual = UsualDuration::default();
+        for number in 1..=200_u32 {
+            usual.record(if number.is_multiple_of(20) { rare } else { most }, false);
+        }
+        assert_eq!(usual.is_slow_as_usual(MS * 2000), is_slow, "{most:?}");
     }
 }
 
