@@ -8,6 +8,7 @@ use std::{
 
 use futures_util::future::join_all;
 use http_body_util::{BodyExt, Empty};
+use mesh::runtime::clock;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -232,7 +233,7 @@ async fn requests_avoid_the_connection_of_a_large_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn starved_proxy_lets_its_application_hold_many_requests() {
+async fn starved_proxy_dials_gradually_for_an_application_that_holds_many_requests() {
     const REQUESTS: usize = 100;
     let (mut world, all_arrived) = (ProxyTestMesh::new(), Arc::new(Barrier::new(REQUESTS)));
     let application = world.start_custom_application(move |mut stream, _| {
@@ -249,8 +250,11 @@ async fn starved_proxy_lets_its_application_hold_many_requests() {
     let pay = world.start_workload("ep-1", "pay.shop", "eu", application);
     pay.inbound.assume_starved(pay.application.address, true);
     let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let began = clock::now();
     let responses = join_all((0..REQUESTS).map(|_| send_test_get(caller.address(), "pay.shop", "/"))).await;
     assert!(responses.iter().all(|response| response.status == 200));
+    // Beyond the first 32, the proxy dials in doubling batches, 100 ms apart. A slow machine only takes longer.
+    assert!(began.elapsed() >= Duration::from_millis(700));
     world.tasks.shutdown().trigger();
 }
 
