@@ -6,7 +6,7 @@ use proto::{
     admin::v1::{self as pb, admin_client::AdminClient},
     registry::v1::{Endpoint, Quota, Tenant},
 };
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Code, Response, Status, transport::Channel};
 
 use crate::eventually;
 
@@ -242,14 +242,24 @@ impl TestOperator {
             .collect())
     }
 
-    /// Lists a service's endpoints; empty if the service is unknown.
+    /// Lists a service's endpoints; empty if the service is unknown. Retries while the region has no leader.
     pub async fn list_endpoints(&self, service: &str) -> Vec<Endpoint> {
-        let request = pb::ListEndpointsRequest {
-            read: self.read_options(),
-            service: service.to_owned(),
-        };
-        let list = self.call_rpc(|mut admin| async move { admin.list_endpoints(request).await });
-        list.await.map(|list| list.endpoints).unwrap_or_default()
+        let mut endpoints = Vec::new();
+        eventually(&format!("the endpoints of {service} are listed"), async || {
+            let request = pb::ListEndpointsRequest {
+                read: self.read_options(),
+                service: service.to_owned(),
+            };
+            let list = self.call_rpc(|mut admin| async move {
+                match admin.list_endpoints(request).await {
+                    Err(status) if status.code() == Code::NotFound => Ok(Response::new(Default::default())),
+                    reply => reply,
+                }
+            });
+            list.await.map(|list| endpoints = list.endpoints)
+        })
+        .await;
+        endpoints
     }
 
     /// Returns the region's status.
