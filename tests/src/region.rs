@@ -107,7 +107,7 @@ impl InProcessRegion {
         let text = format!(
             "region = {name:?}\ndata_dir = {dir:?}\n[node]\nname = '{name}-{number}'\nzone = '{zone}'\n\
              [listen]\napi = '{api}'\nraft = '{raft}'\nhttp = '{http}'\nfederation = '{federation}'\ndns = '{dns}'\n\
-             [lease]\nttl = '2s'\ngrace = '1s'\n[stop]\ndeadline = '1s'\n",
+             [stop]\ndeadline = '1s'\n",
             name = self.name,
             dir = self.node_dir(number),
             api = sockets.api,

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tests::{TestFederation, TestSidecarSpec, assert_stays_true, eventually};
 
-/// How long the federation link stays down: longer than the test harness's leases.
-const OUTAGE: Duration = Duration::from_secs(4);
+/// How long the federation link stays down: longer than a lease and its grace period.
+const OUTAGE: Duration = Duration::from_secs(22);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn federation_outage_keeps_endpoints_and_traffic() {

@@ -6,8 +6,8 @@ use std::{fs, time::Duration};
 use proto::admin::v1::{ReadOptions, StatusRequest};
 use tests::{TestFederation, TestSidecarSpec, assert_stays_true, eventually, run_isthmus};
 
-/// How long to wait for leases to expire: longer than the test's lease TTL, grace period and one expiry check.
-const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(6);
+/// How long to wait for leases to expire: longer than the lease TTL, the grace period and one expiry check.
+const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(23);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grown_region_survives_loss_of_first_node() {

@@ -121,6 +121,7 @@ async fn start_fake_agents(region: &InProcessRegion, service: &str, count: usize
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mass_lease_expiry_keeps_endpoints_until_operator_removes_them() {
     const COUNT: usize = 40;
+    const LONGER_THAN_LEASE: Duration = Duration::from_secs(11);
     /// Endpoints are still removed until 15% of the leases have expired; only then are the rest kept.
     const LEFT_MIN: usize = COUNT - COUNT * 15 / 100;
     let world = TestFederation::start_registry("west", 1).await;
@@ -141,7 +142,7 @@ async fn mass_lease_expiry_keeps_endpoints_until_operator_removes_them() {
     .await;
     let left = admin.list_endpoints("pay.shop").await.len();
     assert!(left >= LEFT_MIN, "{left} of {COUNT} are left");
-    assert_stays_true(Duration::from_secs(2), "and none is withdrawn", async || {
+    assert_stays_true(LONGER_THAN_LEASE, "and none is withdrawn", async || {
         admin.list_endpoints("pay.shop").await.len() == left
     })
     .await;
