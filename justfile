@@ -75,13 +75,19 @@ game-day *ARGS:
 
 # Repeats the figures of docs/benchmarks.md; needs root and the peers that it names.
 figures:
+    #!/usr/bin/env bash
+    set -eu
     deploy/package/optimize
-    {{optimized}} demo --duration 30s
-    cargo run --release -p lab --features wan --bin scoreboard -- --isthmus {{optimized}} --runs 1
-    just bench-data-plane --isthmus {{optimized}} --figures pair,grpc,counts,tunnels --rounds 31 --seconds 0.6
-    just bench-fleet --isthmus {{optimized}}
-    just bench-registry --isthmus {{optimized}} --figures writes --rounds 5 --seconds 4
-    just differential edge --isthmus {{optimized}} --only cpu,memory
+    # A step that misses a bar fails. The others still run.
+    failed=()
+    step() { "$@" || failed+=("$*"); }
+    step {{optimized}} demo --duration 30s
+    step cargo run --release -p lab --features wan --bin scoreboard -- --isthmus {{optimized}} --runs 1
+    step just bench-data-plane --isthmus {{optimized}} --figures pair,grpc,counts,tunnels --rounds 31 --seconds 0.6
+    step just bench-fleet --isthmus {{optimized}}
+    step just bench-registry --isthmus {{optimized}} --figures writes --rounds 5 --seconds 4
+    step just differential edge --isthmus {{optimized}} --only cpu,memory
+    [ ${#failed[@]} = 0 ] || { printf 'failed: %s\n' "${failed[@]}" >&2; exit 1; }
 
 # Benchmarks the registry against etcd (Debian: etcd-server).
 bench-registry *ARGS:
