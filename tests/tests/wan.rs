@@ -6,8 +6,8 @@ use std::{sync::LazyLock, thread::available_parallelism};
 use lab::wan::{
     Check,
     Metric::{
-        AddedFailures, Amplification, CapacityUsed, Executions, FailedPercent, FailedRequests, Imbalance, Output,
-        PercentOutside, ReceivedIn, ReceivedOutside, SessionsMoved,
+        AddedFailures, Amplification, CapacityUsed, Executions, FailedGets, FailedPercent, FailedRequests, Imbalance,
+        Output, PercentOutside, ReceivedIn, ReceivedOutside, SessionsMoved,
     },
     OutputMetric::{ExitCode, ReportError, SecondsToName},
     ProxyUnderTest,
@@ -182,6 +182,14 @@ fn quiet_client_follows_a_busy_one_out_of_a_hung_region() {
 
 #[test]
 #[ignore = "real time"]
+fn reads_that_probe_a_broken_region_are_retried() {
+    require!(NetworkNamespace, Tool("ip"));
+    let checks = [ReceivedIn(Eu).at_least(1.0).after(4), FailedGets.at_most(0.0).after(4)];
+    assert_scenario("errors-quiet-client", 18, &checks);
+}
+
+#[test]
+#[ignore = "real time"]
 fn failover_takes_only_the_room_that_the_refuge_has() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [
@@ -319,8 +327,20 @@ fn client_errors_count_only_where_they_are_unusual() {
 fn traffic_returns_to_a_cold_cache_and_for_a_quiet_client() {
     let _core = reserve_cores(1);
     assert_simulated(&find_scenario("cold-cache"));
-    for name in ["quiet-return", "quieter-return"] {
+    for name in ["quiet-return", "quiet-writer-return", "quieter-return"] {
         (0..12).for_each(|run| assert_simulated(&find_scenario(name).reseeded(run)));
+    }
+}
+
+#[test]
+fn probes_of_a_region_that_is_down_cost_a_quiet_client_few_writes() {
+    const RUNS: u32 = 24;
+    let _core = reserve_cores(1);
+    for name in ["hang-quiet-client", "errors-quiet-client"] {
+        let scenario = find_scenario(name);
+        let measure = |run| scenario.checks[0].measure(&simulate_scenario(&scenario.clone().reseeded(run)).unwrap());
+        let lost = (0..RUNS).map(measure).sum::<f64>() / f64::from(RUNS);
+        assert!(lost <= 0.5, "{name}: {lost}");
     }
 }
 

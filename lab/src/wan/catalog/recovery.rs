@@ -45,6 +45,15 @@ pub(super) fn scenarios() -> Vec<Scenario> {
             .at(0, Behave(In(Eu), hanging()))
             .at(10, Behave(In(Eu), Behavior::HEALTHY))
             .check(PercentOutside(Eu).at_most(5.0).after(40)),
+        two_regions(
+            "quiet-writer-return",
+            "eu hangs for 10 s; the client sends 5 writes/s",
+            50,
+        )
+        .with(|s| (s.clients[0].rate, s.clients[0].write_share) = (5.0, 1.0))
+        .at(0, Behave(In(Eu), hanging()))
+        .at(10, Behave(In(Eu), Behavior::HEALTHY))
+        .check(PercentOutside(Eu).at_most(5.0).after(40)),
         two_regions("quieter-return", "eu hangs for 10 s; the client sends 1/s", 60)
             .with(|s| s.clients[0].rate = 1.0)
             .at(0, Behave(In(Eu), hanging()))

@@ -7,12 +7,10 @@ mod session_timer;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod tier;
+mod trials;
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -24,11 +22,7 @@ pub use self::{
 };
 use self::{session_timer::SessionTimer, tier::hash_bidder};
 use super::{
-    FailoverPlan, LocalityTier, TierKey,
-    eject::MonotonicTime,
-    outcome::{OutcomeController, RequestKind},
-    pick::AliasTable,
-    rendezvous,
+    FailoverPlan, LocalityTier, TierKey, eject::MonotonicTime, outcome::RequestKind, pick::AliasTable, rendezvous,
 };
 
 /// A tier counts as full for a request once this many of its endpoints have been tried.
@@ -50,6 +44,8 @@ pub struct LoadBalancer<E> {
     leave_probability: f64,
     /// The position of a tier that gets the next request of one kind as a trial, and whether it has got it.
     trial: Option<(usize, RequestKind, AtomicBool)>,
+    /// The position of each tier that is down, and the share of the reads that probe it in addition to its own share.
+    read_probes: Vec<(usize, f64)>,
     /// When hashing by source address, the key of this proxy's own workload.
     pub own_key: Option<u64>,
     /// Set if that workload stays on an earlier endpoint, whatever its key now maps to.
@@ -76,29 +72,12 @@ impl<E: BalancedEndpoint> LoadBalancer<E> {
                 1.0
             },
             trial: None,
+            read_probes: Vec::new(),
             own_key: None,
             pinned: None,
             session_timer: None,
             random,
         }
-    }
-
-    /// Sends one request of the kind that `controller` wants tried, unless a drill or a policy limits what the tier may get.
-    pub fn set_trial(&mut self, plan: &FailoverPlan, controller: &OutcomeController) {
-        self.trial = controller.trial_kind().and_then(|(key, kind)| {
-            let at = plan
-                .tiers
-                .iter()
-                .position(|tier| tier.key == *key && tier.keep >= 1.0)?;
-            (self.tiers[at].is_local || (self.random)() < self.leave_probability)
-                .then(|| (at, kind, AtomicBool::new(false)))
-        });
-    }
-
-    fn pick_for_trial(&self, kind: impl FnOnce() -> RequestKind) -> Option<&Arc<E>> {
-        let (at, _, is_sent) = self.trial.as_ref().filter(|it| it.1 == kind())?;
-        let endpoint = self.tiers[*at].choose(None, |it| !it.is_ejected());
-        endpoint.filter(|_| !is_sent.swap(true, Ordering::Relaxed))
     }
 
     /// Whether an endpoint gets only requests that belong in another region, unlike one in a weighted split.

@@ -309,14 +309,19 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
     /// Picks the endpoint for the first attempt of a request.
     pub fn first_endpoint(&mut self, balancer: &LoadBalancer<E>, kind: impl FnOnce() -> RequestKind) -> Option<Arc<E>> {
         balancer
-            .pick_for_trial(kind)
+            .pick_by_kind(self.key, kind)
             .cloned()
             .or_else(|| self.next_endpoint(balancer))
     }
 
-    /// Takes back a trial, a probe or spillover that a standby has refused. Returns whether the next attempt goes to the
-    /// region that would otherwise have had the request.
+    /// Takes back a trial, a probe or spillover that a standby has refused, or a read that has failed in a tier that is down.
+    /// Returns whether the next attempt goes to the region that would otherwise have had the request.
     pub fn take_back(&mut self, balancer: &LoadBalancer<E>, result: RequestResult, is_read: bool) -> bool {
+        let has_failed = matches!(result.outcome(), AttemptOutcome::Failed | AttemptOutcome::Rejected);
+        if is_read && has_failed && result.reason.is_none() {
+            return self.take_back_probe(balancer);
+        }
+
         let is_refused = result.reason == Some(Reason::AccessDenied) || is_read && result.is_client_error();
         let is_remote = |it: &Arc<E>| matches!(it.standing().tier, TierKey::Peer(_));
         let Some(remote) = self
@@ -335,6 +340,19 @@ impl<E: BalancedEndpoint> AttemptSequence<E> {
                 .then(|| balancer.pick_regular(self.key, &self.tried))?
                 .cloned()
         });
+        self.alternative.is_some()
+    }
+
+    fn take_back_probe(&mut self, balancer: &LoadBalancer<E>) -> bool {
+        let is_probe = self.tried.last().is_some_and(|it| it.standing().is_tier_down);
+        if !is_probe || self.attempts_left() == 0 {
+            return false;
+        }
+
+        let first = Arc::clone(&self.tried[0]);
+        let avoid = self.avoidance(balancer, &first, RetryEndpointExclusion::Nothing);
+        let other = balancer.pick(self.key, &self.tried, avoid);
+        self.alternative = other.filter(|it| balancer.is_in_use(it)).cloned();
         self.alternative.is_some()
     }
 

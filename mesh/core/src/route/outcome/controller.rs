@@ -39,6 +39,8 @@ const USABLE_LOSS_MAX: f64 = 0.9;
 const POOLED_RATE_TIME: Duration = Duration::from_millis(11_500);
 /// A client with this many requests per second finds any problem soon by itself.
 const BUSY_RATE: f64 = 50.0;
+/// The share of reads is an average over about this many successes.
+const READ_SHARE_SAMPLES: f64 = 10.0;
 
 /// A decision of the [`OutcomeController`].
 #[derive(Clone, Debug, PartialEq)]
@@ -88,6 +90,8 @@ pub struct OutcomeController {
     latencies: UsualLatencies,
     /// Learned only after all endpoints have been judged. One that was judged by another yardstick would be an outlier.
     new_waits: Vec<(RequestKind, Duration, MonotonicTime)>,
+    /// The share of reads among the latest successes.
+    pub(crate) read_share: f64,
     evidence: EvidenceKinds,
     /// With consistent hashing, the zones of the client's region form one tier.
     is_hashed: bool,
@@ -201,6 +205,7 @@ impl OutcomeController {
 
         for (kind, wait, ended) in std::mem::take(&mut self.new_waits) {
             self.latencies.learn(kind, wait, ended);
+            self.read_share += (f64::from(kind.is_read()) - self.read_share) / READ_SHARE_SAMPLES;
         }
         self.latencies.forget_unused(now);
         events

@@ -27,6 +27,8 @@ pub struct RequestKind(u64);
 impl RequestKind {
     /// Stands for all kinds that do not fit in the table.
     const OTHER: Self = Self(0);
+    /// Set for a method that only reads. The other bits are a hash.
+    const READ_BIT: u64 = 1;
 
     #[must_use]
     pub fn new(method: &str, path_and_query: &str) -> Self {
@@ -36,7 +38,15 @@ impl RequestKind {
         let parameters = query
             .split(|byte| *byte == b'&')
             .map(|pair| hash_name(split_at_byte(pair, b'=').0));
-        Self(parameters.fold(segments.fold(hash_name(method.as_bytes()), mix), u64::wrapping_add))
+        let hash = parameters.fold(segments.fold(hash_name(method.as_bytes()), mix), u64::wrapping_add);
+        match method {
+            "GET" | "HEAD" | "OPTIONS" => Self(hash | Self::READ_BIT),
+            _ => Self(hash & !Self::READ_BIT),
+        }
+    }
+
+    pub(crate) fn is_read(self) -> bool {
+        self.0 & Self::READ_BIT != 0
     }
 
     /// A hash of the kind.
