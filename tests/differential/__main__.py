@@ -5,7 +5,6 @@ A suite is a subpackage whose `suite.py` has `add_arguments(parser)` and `run(ar
 """
 
 import argparse
-import contextlib
 import importlib
 import os
 import resource
@@ -66,17 +65,25 @@ def run_suite(args: argparse.Namespace) -> int:
     configure_network()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    with contextlib.ExitStack() as cleanup:
-        if args.keep:
-            args.keep.mkdir(parents=True, exist_ok=True)
-        args.directory = Path(tempfile.mkdtemp(prefix=f"{args.suite}-", dir=args.keep)).absolute()
-        # Captured programs run as another user.
-        args.directory.chmod(0o755)
-        if args.keep:
+    if args.keep:
+        args.keep.mkdir(parents=True, exist_ok=True)
+    args.directory = Path(tempfile.mkdtemp(prefix=f"{args.suite}-", dir=args.keep)).absolute()
+    # Captured programs run as another user.
+    args.directory.chmod(0o755)
+    if args.keep:
+        print(f"configuration and logs: {args.directory}")
+        return int(args.run(args))
+
+    status = 0
+    try:
+        status = int(args.run(args))
+    finally:
+        if status:
+            # A rare failure may not show again in a replay.
             print(f"configuration and logs: {args.directory}")
         else:
-            cleanup.callback(shutil.rmtree, args.directory, ignore_errors=True)
-        return int(args.run(args))
+            shutil.rmtree(args.directory, ignore_errors=True)
+    return status
 
 
 def main() -> int:
